@@ -1,4 +1,5 @@
-//! Accounts with public keys that sign workloads. Never use them on a chain of value.
+//! Funded accounts that sign workloads. Their private keys are public, so never use them on a chain
+//! that holds real value.
 
 use alloy_primitives::keccak256;
 use alloy_signer_local::{MnemonicBuilder, PrivateKeySigner, coins_bip39::English};
@@ -6,12 +7,13 @@ use rayon::prelude::*;
 
 /// The mnemonic of every development chain (hardhat, anvil, reth).
 pub(crate) const DEV_MNEMONIC: &str = "test test test test test test test test test test test junk";
-/// Accounts of [`DEV_MNEMONIC`] that genesis files fund.
+/// Number of accounts of [`DEV_MNEMONIC`] that the genesis files fund.
 pub(crate) const DEV_ACCOUNT_COUNT: usize = 20;
-/// Accounts that `stress-10k.json` funds beside those of the mnemonic.
+/// Number of accounts that `stress-10k.json` funds in addition to those of the mnemonic.
 pub(crate) const STRESS_ACCOUNT_COUNT: usize = 10_000;
 
-/// The first `count` accounts of the mnemonic, by the path `m/44'/60'/0'/0/i`.
+/// Returns the first `count` accounts of the development mnemonic, derived with the path
+/// `m/44'/60'/0'/0/i`.
 pub(crate) fn dev_accounts(count: usize) -> Vec<PrivateKeySigner> {
     (0..count)
         .into_par_iter()
@@ -27,7 +29,7 @@ pub(crate) fn dev_accounts(count: usize) -> Vec<PrivateKeySigner> {
         .collect()
 }
 
-/// The first `count` accounts of `stress-10k.json`: private key i is
+/// Returns the first `count` additional accounts of `stress-10k.json`: private key i is
 /// `keccak256("blockraft stress" || i as eight bytes, big-endian)`.
 pub(crate) fn stress_accounts(count: usize) -> Vec<PrivateKeySigner> {
     (0..count as u64)
@@ -40,8 +42,8 @@ pub(crate) fn stress_accounts(count: usize) -> Vec<PrivateKeySigner> {
         .collect()
 }
 
-/// `count` senders: the mnemonic's as far as genesis files fund them, then those of the stress
-/// rule.
+/// Returns `count` funded senders: first the accounts of the development mnemonic, then the
+/// additional accounts of `stress-10k.json`.
 pub(crate) fn senders(count: usize) -> Vec<PrivateKeySigner> {
     let mut senders = dev_accounts(count.min(DEV_ACCOUNT_COUNT));
     senders.extend(stress_accounts(count.saturating_sub(DEV_ACCOUNT_COUNT)));

@@ -1,5 +1,5 @@
-//! `blockraft-bench address`: the latency that the cluster address adds, and the wait of a request
-//! and of a subscription when its member fails.
+//! `blockraft-bench address`: measures the latency that the cluster address (a proxy in front of
+//! all members) adds, and how long requests and subscriptions stall when the serving member fails.
 
 use crate::{
     cluster::{Cluster, ClusterPlan},
@@ -29,13 +29,15 @@ use std::{
 };
 use tokio::time::timeout;
 
-/// The limits of a passing run, in milliseconds.
+/// Maximum latency that the cluster address may add to a read, in milliseconds.
 const ADDED_MS_MAX: f64 = 0.3;
+/// Maximum time that a client may stall after its member is killed, in milliseconds.
 const KILLED_MS_MAX: f64 = 1000.0;
+/// Maximum time that a client may stall after its member gets SIGSTOP, in milliseconds.
 const PAUSED_MS_MAX: f64 = 3000.0;
-/// The time between blocks, which is the resolution of a subscription's pause.
+/// The time between blocks, which limits how precisely a subscription's stall is measured.
 const BLOCK_TIME_MS: u64 = 50;
-/// How long a subscription is watched after its longest pause.
+/// How long a subscription is watched after its longest stall.
 const WATCH_TIME: Duration = Duration::from_secs(1);
 
 /// Options of the measurement.
@@ -58,10 +60,11 @@ pub(crate) struct AddressArgs {
 
 #[derive(Debug, Default, Serialize)]
 struct Report {
-    /// Median latencies of a read.
+    /// Median latency of a read that is sent directly to a member.
     direct_ms: f64,
+    /// Median latency of a read through the cluster address.
     forwarded_ms: f64,
-    /// The longest wait of a request after each fault.
+    /// The longest request latency after each SIGKILL and, in the next field, each SIGSTOP.
     killed_ms: Vec<f64>,
     paused_ms: Vec<f64>,
     /// The longest time between two notifications of `newHeads` after each fault.
@@ -165,14 +168,16 @@ async fn measure(args: &AddressArgs, dir: &Path, format: Format) -> anyhow::Resu
     let mut report =
         Report { direct_ms: median(direct), forwarded_ms: median(forwarded), ..Report::default() };
     for _ in 0..args.rounds {
-        for (signal, waits) in [("KILL", &mut report.killed_ms), ("STOP", &mut report.paused_ms)] {
-            waits.push(fail_member(&mut cluster, &mut client, signal, format).await?);
+        for (signal, request_stalls) in
+            [("KILL", &mut report.killed_ms), ("STOP", &mut report.paused_ms)]
+        {
+            request_stalls.push(fail_member(&mut cluster, &mut client, signal, format).await?);
         }
-        for (signal, pauses) in [
+        for (signal, subscription_stalls) in [
             ("KILL", &mut report.subscription_killed_ms),
             ("STOP", &mut report.subscription_paused_ms),
         ] {
-            pauses.push(
+            subscription_stalls.push(
                 interrupt_subscription(&mut cluster, &mut client, args.port, signal, format)
                     .await?,
             );
@@ -183,9 +188,9 @@ async fn measure(args: &AddressArgs, dir: &Path, format: Format) -> anyhow::Resu
     Ok(report)
 }
 
-/// Signals the serving member, and returns the longest wait of the next requests. These poll a
-/// filter of that member, which takes the most steps: a change of member, a read barrier and a
-/// change of the filter's owner.
+/// Sends a signal to the serving member, and returns the longest latency of the next requests.
+/// These poll a filter of that member, which takes the most steps: a change of member, a read
+/// barrier and a change of the filter's owner.
 async fn fail_member(
     cluster: &mut Cluster,
     client: &mut Client,
@@ -194,16 +199,16 @@ async fn fail_member(
 ) -> anyhow::Result<f64> {
     let (leader, _) = cluster.wait_for_leader(SETTLED_WITHIN).await?;
     let filter = json!([client.call::<Value>("eth_newBlockFilter", json!([])).await?]);
-    let failed = serving(client).await?;
-    cluster.signal_member(failed, signal)?;
+    let failed_member = serving(client).await?;
+    cluster.signal_member(failed_member, signal)?;
     let mut longest_ms = 0.0_f64;
     for _ in 0..5 {
         longest_ms = longest_ms.max(time_ms(client, "eth_getFilterChanges", &filter).await?);
     }
     format.note(format_args!(
-        "SIG{signal} to node {failed} while node {leader} led: {longest_ms:.0} ms"
+        "SIG{signal} to node {failed_member} while node {leader} led: {longest_ms:.0} ms"
     ));
-    restart(cluster, failed).await?;
+    restart(cluster, failed_member).await?;
     Ok(longest_ms)
 }
 
@@ -220,10 +225,10 @@ async fn interrupt_subscription(
     let socket = WsClientBuilder::default().build(format!("ws://127.0.0.1:{port}")).await?;
     let mut heads: Subscription<Head> =
         socket.subscribe("eth_subscribe", rpc_params!["newHeads"], "eth_unsubscribe").await?;
-    let failed = serving(client).await?;
+    let failed_member = serving(client).await?;
     let mut last_number = next_number(&mut heads).await?;
     let mut last_at = Instant::now();
-    cluster.signal_member(failed, signal)?;
+    cluster.signal_member(failed_member, signal)?;
     let mut longest = Duration::ZERO;
     let mut longest_ended_at = last_at;
     while longest_ended_at.elapsed() < WATCH_TIME {
@@ -242,9 +247,9 @@ async fn interrupt_subscription(
     }
     let longest_ms = longest.as_secs_f64() * 1e3;
     format.note(format_args!(
-        "SIG{signal} to node {failed} while node {leader} led: the subscription paused for {longest_ms:.0} ms"
+        "SIG{signal} to node {failed_member} while node {leader} led: the subscription paused for {longest_ms:.0} ms"
     ));
-    restart(cluster, failed).await?;
+    restart(cluster, failed_member).await?;
     Ok(longest_ms)
 }
 
@@ -268,7 +273,7 @@ async fn serving(client: &mut Client) -> anyhow::Result<u64> {
 }
 
 async fn time_ms(client: &mut Client, method: &str, params: &Value) -> anyhow::Result<f64> {
-    let start = Instant::now();
+    let started_at = Instant::now();
     client.call::<Value>(method, params.clone()).await?;
-    Ok(start.elapsed().as_secs_f64() * 1e3)
+    Ok(started_at.elapsed().as_secs_f64() * 1e3)
 }

@@ -1,5 +1,5 @@
-//! `blockraft-bench age`: the same load on a chain and on one that is ten times as old, and ten
-//! times as large.
+//! `blockraft-bench age`: measures how performance changes when a chain has ten times as much
+//! history, or ten times as much state.
 
 mod fill;
 mod node;
@@ -26,13 +26,13 @@ use report::{Limit, Report};
 use serde_json::{Value, json};
 use std::{fs, path::PathBuf, process::Command};
 
-/// Recipients of the chains that age without growing.
+/// Number of recipients on the chains whose history grows while their state does not.
 const ACCOUNT_COUNT: u64 = 10_000;
-/// Keys that change between the block of the proof and the head.
+/// Number of state keys that change between the block of the proof and the head.
 const PROOF_KEYS: u64 = 10_000;
-/// Calls of which the median counts.
+/// Number of timed calls of each read method. Their median is reported.
 const CALL_COUNT: u64 = 9;
-/// Memory of the container that a node with `--trie-memory 256` must run in, MiB.
+/// Memory limit within which a node with `--trie-memory 256` must stay, in MiB.
 const CONTAINER_MIB: f64 = 1024.0;
 
 /// `blockraft-bench age`
@@ -78,42 +78,48 @@ struct Bench<'a> {
     signers: Vec<PrivateKeySigner>,
 }
 
-/// A filled directory.
+/// A data directory that was pre-filled with blocks.
 struct Chain {
     plan: NodePlan,
-    /// Recipients of the fill.
+    /// Number of distinct recipients in the pre-filled blocks.
     accounts: u64,
-    /// Transfers that were signed for it.
+    /// Number of transfers signed for this chain's loads so far.
     sent: u64,
 }
 
-/// Figures of a chain with the same accounts.
+/// Measurements on a chain whose transfers always go to the same accounts.
 struct Aged {
-    /// The costs of each repetition.
+    /// The cost of the load in each repetition.
     costs: Vec<Cost>,
-    /// A receipt, a page of an account's transactions, a rare log.
-    read_ms: [f64; 3],
+    /// Median time to read a receipt by hash.
+    receipt_read_ms: f64,
+    /// Median time to read one page of an account's transactions.
+    transaction_page_read_ms: f64,
+    /// Median time to find a single log in the whole chain.
+    rare_log_read_ms: f64,
 }
 
-/// Figures of a chain with ever new accounts.
+/// Measurements on a chain whose state grows, because its transfers go to new accounts.
 #[derive(Default)]
 struct Grown {
-    /// Chain and state, before the contract is filled.
+    /// Size of chain and state on disk, before the contract's storage slots are written.
     bytes: u64,
     /// Costs of the first load after a start, which reads the lower levels of the trie.
     first_costs: Vec<Cost>,
     /// Costs of the load that follows the first one and sends to new accounts.
     costs: Vec<Cost>,
     proof_ms: f64,
-    /// The start time after a kill and after a clean stop.
-    start_seconds: [f64; 2],
-    /// A second backup over the first.
+    /// Startup time after SIGKILL.
+    startup_after_kill_s: f64,
+    /// Startup time after a clean shutdown.
+    startup_after_stop_s: f64,
+    /// Size of a second, incremental backup, as a percentage of the first backup.
     backup_percent: f64,
-    /// Under the limit of the trie.
+    /// The node's memory use when `--trie-memory` limits the trie.
     memory_mib: f64,
 }
 
-/// Measures and prints. False when a figure misses its limit.
+/// Runs the benchmark and prints its report. Returns false if a measurement misses its limit.
 pub(crate) async fn run(args: &AgeArgs, format: Format) -> anyhow::Result<bool> {
     ensure_free(args.port)?;
     ensure_free(args.port.saturating_add(RAFT_PORT_OFFSET))?;
@@ -137,55 +143,91 @@ pub(crate) async fn run(args: &AgeArgs, format: Format) -> anyhow::Result<bool> 
     let mut report = Report::default();
     let age = format!("{} transfers old", args.age);
     let accounts = format!("{} accounts", args.accounts);
-    let mut aged = |what: &str, figure: &dyn Fn(&Aged) -> f64, limit| {
-        report.add(format!("{age}: {what}"), Some(figure(&young)), figure(&old), limit);
+    let mut aged = |description: &str, select_value: &dyn Fn(&Aged) -> f64, limit| {
+        report.add(
+            format!("{age}: {description}"),
+            Some(select_value(&young)),
+            select_value(&old),
+            limit,
+        );
     };
     aged(
         "CPU for a transfer, µs",
-        &|of| median(of.costs.iter().map(|cost| cost.cpu_us_per_tx)),
+        &|measurements| median(measurements.costs.iter().map(|cost| cost.cpu_us_per_tx)),
         Limit::RatioAtMost(1.2),
     );
     aged(
         "bytes written for a transfer",
-        &|of| median(of.costs.iter().map(|cost| cost.written_bytes_per_tx)),
+        &|measurements| median(measurements.costs.iter().map(|cost| cost.written_bytes_per_tx)),
         Limit::RatioAtMost(1.2),
     );
-    aged("a receipt by hash, ms", &|of| of.read_ms[0], Limit::AtMost(50.0));
-    aged("a page of an account's transactions, ms", &|of| of.read_ms[1], Limit::AtMost(50.0));
-    aged("a rare log over the whole chain, ms", &|of| of.read_ms[2], Limit::AtMost(50.0));
+    aged(
+        "a receipt by hash, ms",
+        &|measurements| measurements.receipt_read_ms,
+        Limit::AtMost(50.0),
+    );
+    aged(
+        "a page of an account's transactions, ms",
+        &|measurements| measurements.transaction_page_read_ms,
+        Limit::AtMost(50.0),
+    );
+    aged(
+        "a rare log over the whole chain, ms",
+        &|measurements| measurements.rare_log_read_ms,
+        Limit::AtMost(50.0),
+    );
     let per_second = |costs: &[Cost]| median(costs.iter().map(|cost| cost.per_second));
-    let mut grown = |what: &str, figure: &dyn Fn(&Grown) -> f64, limit| {
-        report.add(format!("{accounts}: {what}"), Some(figure(&small)), figure(&large), limit);
+    let mut grown = |description: &str, select_value: &dyn Fn(&Grown) -> f64, limit| {
+        report.add(
+            format!("{accounts}: {description}"),
+            Some(select_value(&small)),
+            select_value(&large),
+            limit,
+        );
     };
     grown(
         "transfers a second in the first load after a start",
-        &|of| per_second(&of.first_costs),
+        &|measurements| per_second(&measurements.first_costs),
         Limit::None,
     );
     grown(
         "transfers a second to new accounts",
-        &|of| per_second(&of.costs),
+        &|measurements| per_second(&measurements.costs),
         Limit::RatioAtLeast(0.8),
     );
-    grown("start after a stop, s", &|of| of.start_seconds[1], Limit::AtMost(1.0));
-    grown("start after kill -9, s", &|of| of.start_seconds[0], Limit::AtMost(10.0));
-    grown("proof 10,000 changed keys back, ms", &|of| of.proof_ms, Limit::AtMost(1000.0));
+    grown(
+        "start after a stop, s",
+        &|measurements| measurements.startup_after_stop_s,
+        Limit::AtMost(1.0),
+    );
+    grown(
+        "start after kill -9, s",
+        &|measurements| measurements.startup_after_kill_s,
+        Limit::AtMost(10.0),
+    );
+    grown(
+        "proof 10,000 changed keys back, ms",
+        &|measurements| measurements.proof_ms,
+        Limit::AtMost(1000.0),
+    );
     grown(
         "a second backup after 1 % more, % of the first",
-        &|of| of.backup_percent,
+        &|measurements| measurements.backup_percent,
         Limit::AtMost(5.0),
     );
     let memory = format!("memory with a busy contract and --trie-memory {}, MiB", args.trie_memory);
-    grown(&memory, &|of| of.memory_mib, Limit::AtMost(CONTAINER_MIB));
+    grown(&memory, &|measurements| measurements.memory_mib, Limit::AtMost(CONTAINER_MIB));
     let transfer_bytes =
         (large.bytes - small.bytes) as f64 / (args.accounts - args.accounts / 10) as f64;
-    let sizes_hold = [
+    let size_checks = [
         ("disk for a transfer to a new account, bytes", transfer_bytes, 300.0),
         ("disk for an empty block, bytes", empty_bytes, 200.0),
     ]
-    .map(|(what, bytes, most)| report.add(what, None, bytes, Limit::AtMost(most)));
+    .map(|(description, bytes, bytes_max)| {
+        report.add(description, None, bytes, Limit::AtMost(bytes_max))
+    });
     format.result(&report);
-    Ok(if args.short { sizes_hold == [true; 2] } else { report.holds() })
+    Ok(if args.short { size_checks == [true; 2] } else { report.holds() })
 }
 
 impl Bench<'_> {
@@ -209,12 +251,12 @@ impl Bench<'_> {
 
     /// Fills a chain with transfers among the same accounts, and times reads of it.
     async fn fill_aged(&self, age: u64) -> anyhow::Result<(Chain, Aged)> {
-        let (plan, mut filler) = self.begin(&format!("{age}-transfers-old"))?;
-        let rare = filler.rare_log(&plan.datadir)?;
-        filler.transfers(&plan.datadir, 0..age, ACCOUNT_COUNT)?;
+        let (node_config, mut filler) = self.begin(&format!("{age}-transfers-old"))?;
+        let rare_log_tx_hash = filler.rare_log(&node_config.datadir)?;
+        filler.transfers(&node_config.datadir, 0..age, ACCOUNT_COUNT)?;
         drop(filler);
-        let mut node = plan.start().await?;
-        // Blocks all over the chain, so that no cache has them.
+        let mut node = node_config.start().await?;
+        // Spread the blocks over the whole chain, so that none is cached.
         let head = head(&mut node).await?;
         let blocks = (1..=CALL_COUNT).map(|call| 2 + call * (head - 2) / CALL_COUNT);
         let mut hashes = Vec::new();
@@ -224,23 +266,27 @@ impl Bench<'_> {
             hashes.push(json!([tx["hash"]]));
         }
         node.stop()?;
-        let mut node = plan.start().await?;
-        let receipt = node.median_ms("eth_getTransactionReceipt", hashes, Value::is_object).await?;
+        let mut node = node_config.start().await?;
+        let receipt_read_ms =
+            node.median_ms("eth_getTransactionReceipt", hashes, Value::is_object).await?;
         let pages = (0..CALL_COUNT).map(|call| json!([recipient(0, call * 1_111), 0, 25]));
         let has_txs = |page: &Value| page["txs"][0].is_object();
-        let page = node.median_ms("ots_searchTransactionsBefore", pages, has_txs).await?;
+        let transaction_page_read_ms =
+            node.median_ms("ots_searchTransactionsBefore", pages, has_txs).await?;
         let queries = blocks.map(|_| json!([{"fromBlock": "0x0", "address": RARE_CONTRACT}]));
-        let is_rare = |logs: &Value| logs[0]["transactionHash"] == json!(rare);
-        let log = node.median_ms("eth_getLogs", queries, is_rare).await?;
+        let is_rare = |logs: &Value| logs[0]["transactionHash"] == json!(rare_log_tx_hash);
+        let rare_log_read_ms = node.median_ms("eth_getLogs", queries, is_rare).await?;
         node.stop()?;
-        let aged = Aged { costs: Vec::new(), read_ms: [receipt, page, log] };
-        Ok((Chain { plan, accounts: ACCOUNT_COUNT, sent: 0 }, aged))
+        let aged =
+            Aged { costs: Vec::new(), receipt_read_ms, transaction_page_read_ms, rare_log_read_ms };
+        Ok((Chain { plan: node_config, accounts: ACCOUNT_COUNT, sent: 0 }, aged))
     }
 
     /// Measures the small and the large chain alternately. A load doubles the small chain, so it is
     /// refilled for each repetition.
     async fn grown(&self) -> anyhow::Result<[Grown; 2]> {
-        let [mut small, mut large] = [Grown::default(), Grown::default()];
+        let mut small = Grown::default();
+        let mut large = Grown::default();
         let mut large_chain = self.fill_grown(self.args.accounts, &mut large).await?;
         for repetition in 1..=self.args.repeats {
             let mut small_chain = self.fill_grown(self.args.accounts / 10, &mut small).await?;
@@ -260,15 +306,15 @@ impl Bench<'_> {
     }
 
     async fn fill_grown(&self, accounts: u64, grown: &mut Grown) -> anyhow::Result<Chain> {
-        let (plan, mut filler) = self.begin(&format!("{accounts}-accounts"))?;
-        filler.transfers(&plan.datadir, 0..accounts, u64::MAX)?;
-        let (chain, state) = stored_bytes(&plan.datadir)?;
+        let (node_config, mut filler) = self.begin(&format!("{accounts}-accounts"))?;
+        filler.transfers(&node_config.datadir, 0..accounts, u64::MAX)?;
+        let (chain, state) = stored_bytes(&node_config.datadir)?;
         grown.bytes = chain + state;
-        filler.slots(&plan.datadir, accounts / 2)?;
+        filler.slots(&node_config.datadir, accounts / 2)?;
         drop(filler);
         self.format.note(format_args!("  the first start builds the on-disk state trie"));
-        plan.start().await?.stop()?;
-        Ok(Chain { plan, accounts, sent: 0 })
+        node_config.start().await?.stop()?;
+        Ok(Chain { plan: node_config, accounts, sent: 0 })
     }
 
     /// Starts a node, and sends one load to known accounts and one to new ones.
@@ -283,8 +329,8 @@ impl Bench<'_> {
         Ok(node)
     }
 
-    /// Measures a proof, starts, backups and memory, beginning with a node that has just taken its
-    /// loads.
+    /// Measures proof latency, startup times, backup size and memory use. `node` has just processed
+    /// its loads.
     async fn examine(
         &self,
         chain: &mut Chain,
@@ -302,10 +348,10 @@ impl Bench<'_> {
         node.load(self.transfers_to_new(chain, self.args.count)).await?;
         node.kill()?;
         let node = chain.plan.start().await?;
-        let after_kill = node.start_seconds();
+        grown.startup_after_kill_s = node.start_seconds();
         node.stop()?;
         let mut node = chain.plan.start().await?;
-        grown.start_seconds = [after_kill, node.start_seconds()];
+        grown.startup_after_stop_s = node.start_seconds();
 
         self.format.note(format_args!("  two backups"));
         let first_backup = chain.plan.back_up()?;
@@ -313,8 +359,9 @@ impl Bench<'_> {
         grown.backup_percent = 100.0 * chain.plan.back_up()? as f64 / first_backup as f64;
         node.stop()?;
 
-        let limited = NodePlan { trie_memory: Some(self.args.trie_memory), ..chain.plan.clone() };
-        let mut node = limited.start().await?;
+        let limited_config =
+            NodePlan { trie_memory: Some(self.args.trie_memory), ..chain.plan.clone() };
+        let mut node = limited_config.start().await?;
         node.load(self.busy_calls(chain.accounts / 2)).await?;
         grown.memory_mib = node.memory_mib()?;
         node.stop()
@@ -328,10 +375,10 @@ impl Bench<'_> {
     /// Returns the bytes that an empty block occupies permanently. Its state history is pruned
     /// according to `--history`.
     fn empty_block_bytes(&self) -> anyhow::Result<f64> {
-        let (plan, mut filler) = self.begin("empty-blocks")?;
-        let before = stored_bytes(&plan.datadir)?.0;
-        filler.empty_blocks(&plan.datadir, self.args.empty_blocks)?;
-        Ok((stored_bytes(&plan.datadir)?.0 - before) as f64 / self.args.empty_blocks as f64)
+        let (node_config, mut filler) = self.begin("empty-blocks")?;
+        let before = stored_bytes(&node_config.datadir)?.0;
+        filler.empty_blocks(&node_config.datadir, self.args.empty_blocks)?;
+        Ok((stored_bytes(&node_config.datadir)?.0 - before) as f64 / self.args.empty_blocks as f64)
     }
 
     fn begin(&self, name: &str) -> anyhow::Result<(NodePlan, Filler)> {
@@ -343,8 +390,8 @@ impl Bench<'_> {
         anyhow::ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         let binary = self.binary.clone();
         let port = self.args.port;
-        let plan = NodePlan { binary, datadir, port, trie_memory: None };
-        Ok((plan, Filler::new(&self.genesis, self.format)))
+        let node_config = NodePlan { binary, datadir, port, trie_memory: None };
+        Ok((node_config, Filler::new(&self.genesis, self.format)))
     }
 
     /// Generates a chain's next load. Senders are used round-robin, and `to` gives the number of
@@ -370,7 +417,8 @@ impl Bench<'_> {
         self.transfers(chain, count, |number| accounts + number)
     }
 
-    /// Calls that give the busy contract new slots above `slots`, as many as a load has transfers.
+    /// Signs calls of [`BUSY_CONTRACT`] that write new slots above `slots`. They write as many
+    /// slots as a load has transfers.
     fn busy_calls(&self, slots: u64) -> Vec<SignedTx> {
         let signer = accounts::stress_accounts(1).remove(0);
         let call = |nonce: u64| {

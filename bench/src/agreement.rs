@@ -1,4 +1,4 @@
-//! Whether all nodes hold the same chain.
+//! Checks that all nodes hold the same chain.
 
 use crate::{http::Endpoint, rpc::Client};
 use alloy_primitives::{B256, U64};
@@ -6,7 +6,7 @@ use anyhow::{Context, ensure};
 use serde::Deserialize;
 use serde_json::json;
 
-/// Headers asked for in one request.
+/// Number of headers fetched in one batch request.
 const HEIGHTS_PER_REQUEST: u64 = 200;
 
 /// The hashes of a block that all nodes must agree on.

@@ -3,7 +3,7 @@
 use serde::Serialize;
 use std::fmt;
 
-/// A bound of a value.
+/// A lower or upper bound on a measured value.
 #[derive(Clone, Copy, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) enum Bound {
@@ -59,13 +59,13 @@ impl Bounds {
 }
 
 /// Returns the bounds of a value that must be at least `must`, with `reach` as its target.
-pub(crate) const fn at_least(must: f64, reach: f64) -> Bounds {
-    Bounds { must: Some(Bound::AtLeast(must)), reach: Some(Bound::AtLeast(reach)) }
+pub(crate) const fn at_least(required: f64, target: f64) -> Bounds {
+    Bounds { must: Some(Bound::AtLeast(required)), reach: Some(Bound::AtLeast(target)) }
 }
 
 /// Returns the bounds of a value that must be at most `must`, with `reach` as its target.
-pub(crate) const fn at_most(must: f64, reach: f64) -> Bounds {
-    Bounds { must: Some(Bound::AtMost(must)), reach: Some(Bound::AtMost(reach)) }
+pub(crate) const fn at_most(required: f64, target: f64) -> Bounds {
+    Bounds { must: Some(Bound::AtMost(required)), reach: Some(Bound::AtMost(target)) }
 }
 
 /// No bounds, for a row that is only informative.

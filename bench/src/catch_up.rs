@@ -1,5 +1,5 @@
-//! `blockraft-bench catch-up`: the bytes that an archive replica receives after it has missed
-//! blocks and the log was cut.
+//! `blockraft-bench catch-up`: measures the bytes that an archive replica receives when it returns
+//! after missing blocks that were compacted out of the Raft log.
 
 use crate::{
     accounts::dev_accounts,
@@ -24,14 +24,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The largest share of the state that the replica may receive, percent.
+/// Maximum amount of data that the replica may receive, as a percentage of the state's size.
 const RECEIVED_PERCENT_MAX: f64 = 5.0;
-/// Blocks that the replica has before it leaves. They are below the voter's history when it
-/// returns.
+/// Number of blocks that the replica has before it is stopped. When it returns, they are older than
+/// the history that the voter retains.
 const EARLY_BLOCK_COUNT: u64 = 30;
 /// How long a step that reads the whole state may take.
 const STATE_READ_WITHIN: Duration = Duration::from_secs(900);
-/// One block for each transaction, and a log that is cut at once.
+/// Node settings that produce one block per transaction and compact the Raft log almost at once.
 const SETTINGS: &str = "block-time = 0.0\nraft-snapshot-entries = 10\nraft-log-entries-kept = 2\n";
 
 /// Measures how much an archive replica receives after an absence.
@@ -54,7 +54,7 @@ pub(crate) struct CatchUpArgs {
     port: u16,
 }
 
-/// The result of the measurement.
+/// The result of the catch-up benchmark.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct CatchUp {
@@ -83,7 +83,7 @@ async fn measure(args: &CatchUpArgs, scenario: &Scenario) -> anyhow::Result<Catc
     let voter_binary = args.voter_bin.as_ref();
     scenario.format.note(format_args!("starting a voter and a replica with {} keys", args.keys));
     fs::write(&genesis, genesis_text(args.keys)?)?;
-    let plan = ClusterPlan {
+    let config = ClusterPlan {
         binary: voter_binary.unwrap_or(&binary),
         genesis: &genesis,
         dir,
@@ -94,11 +94,11 @@ async fn measure(args: &CatchUpArgs, scenario: &Scenario) -> anyhow::Result<Catc
         settings: SETTINGS,
         join: Vec::new(),
     };
-    let mut cluster = Cluster::start(&plan).await?;
-    let replica = cluster.add_replica(&plan, &binary, vec![("BLOCKRAFT_HISTORY", "full".into())]);
+    let mut cluster = Cluster::start(&config).await?;
+    let replica = cluster.add_replica(&config, &binary, vec![("BLOCKRAFT_HISTORY", "full".into())]);
     let replica = replica.await?;
     let backup = dir.join("state.backup");
-    let mut save = Command::new(plan.binary);
+    let mut save = Command::new(config.binary);
     save.args(["snapshot", "save"]).arg(&backup).arg("--datadir").arg(dir.join("node1"));
     Process::start(&mut save, &dir.join("backup.log"))?.succeed(STATE_READ_WITHIN).await?;
     mine(&mut cluster, 0..EARLY_BLOCK_COUNT).await?;
@@ -110,28 +110,28 @@ async fn measure(args: &CatchUpArgs, scenario: &Scenario) -> anyhow::Result<Catc
         .format
         .note(format_args!("producing {} blocks while the replica is stopped", args.blocks));
     cluster.stop_member(replica).await?;
-    // A leader keeps its log for a member that it has heard.
+    // Restart the leader, because it retains its log for any member that has responded to it.
     cluster.stop_member(1).await?;
     cluster.start_member(1)?;
     cluster.wait_for_leader(STATE_READ_WITHIN).await?;
     let height = EARLY_BLOCK_COUNT + args.blocks;
     let voter = cluster.endpoints().remove(0);
-    let left_at = applied_index(&mut Client::new(voter.clone())).await?;
+    let index_at_stop = applied_index(&mut Client::new(voter.clone())).await?;
     mine(&mut cluster, EARLY_BLOCK_COUNT..height).await?;
-    let until = Instant::now() + SETTLED_WITHIN;
-    while metrics::read(&voter).await?.value("blockraft_raft_cut_index") <= left_at {
+    let deadline = Instant::now() + SETTLED_WITHIN;
+    while metrics::read(&voter).await?.value("blockraft_raft_cut_index") <= index_at_stop {
         ensure!(
-            Instant::now() < until,
-            "the voter did not compact its Raft log past entry {left_at} within {SETTLED_WITHIN:?}, so a returning \
+            Instant::now() < deadline,
+            "the voter did not compact its Raft log past entry {index_at_stop} within {SETTLED_WITHIN:?}, so a returning \
              member would not need a state transfer"
         );
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 
-    let start = Instant::now();
+    let started_at = Instant::now();
     cluster.start_member(replica)?;
     cluster.wait_for_member(replica, height, STATE_READ_WITHIN).await?;
-    let seconds = start.elapsed().as_secs_f64();
+    let seconds = started_at.elapsed().as_secs_f64();
     let received = metrics::read(&endpoint).await?;
     let after = read_past(&mut Client::new(endpoint)).await;
     Ok(CatchUp {
@@ -144,7 +144,7 @@ async fn measure(args: &CatchUpArgs, scenario: &Scenario) -> anyhow::Result<Catc
     })
 }
 
-/// The devnet's genesis with `keys` more accounts.
+/// Returns the devnet's genesis file with `keys` more accounts.
 fn genesis_text(keys: u64) -> anyhow::Result<String> {
     let devnet = include_str!("../../genesis/devnet-3.json");
     let (head, tail) =
@@ -156,7 +156,7 @@ fn genesis_text(keys: u64) -> anyhow::Result<String> {
     Ok(text + tail)
 }
 
-/// Makes the block after each of these heights, with one transfer.
+/// Mines one block with a single transfer on top of each of the given heights.
 async fn mine(cluster: &mut Cluster, heights: std::ops::Range<u64>) -> anyhow::Result<()> {
     let mut client = Client::new(cluster.endpoints().remove(0));
     let sender = &dev_accounts(1)[0];
@@ -176,11 +176,14 @@ async fn applied_index(client: &mut Client) -> anyhow::Result<u64> {
 /// Reads the early blocks, their receipts, and the sender's balance at each.
 async fn read_past(client: &mut Client) -> anyhow::Result<[Vec<Value>; 3]> {
     let sender = dev_accounts(1)[0].address();
-    let each = |params: &dyn Fn(U64) -> Value| -> Vec<Value> {
+    let params_per_block = |params: &dyn Fn(U64) -> Value| -> Vec<Value> {
         (0..=EARLY_BLOCK_COUNT).map(U64::from).map(params).collect()
     };
-    let calls =
-        [each(&|at| json!([at, true])), each(&|at| json!([at])), each(&|at| json!([sender, at]))];
+    let calls = [
+        params_per_block(&|number| json!([number, true])),
+        params_per_block(&|number| json!([number])),
+        params_per_block(&|number| json!([sender, number])),
+    ];
     let [blocks, receipts, balances] = calls;
     Ok([
         client.batch("eth_getBlockByNumber", blocks).await?,

@@ -1,8 +1,8 @@
-//! `blockraft-bench chaos`: real processes under load, with crashes, pauses, partitions, delays,
-//! bad disks, clock jumps, restarts and a rolling upgrade, several at once, combined with pruning,
-//! replicas and backups (`features.rs`). Afterwards the chain is compared with what clients were
-//! told, and every member with the others. Then come the events that Raft's guarantees do not cover
-//! (`mistakes.rs`).
+//! `blockraft-bench chaos`: injects faults into real processes under load: crashes, pauses,
+//! partitions, delays, bad disks, clock jumps, restarts and a rolling upgrade, several at once,
+//! combined with pruning, replicas and backups (`cluster_features.rs`). Afterwards the chain is
+//! compared with the responses that clients received, and every member with the others. Finally it
+//! runs the scenarios that Raft's guarantees do not cover (`data_loss_scenarios.rs`).
 
 mod backups;
 mod clocks;
@@ -55,13 +55,13 @@ use upstream::Upstream;
 
 /// Distance from the members' Raft ports to the ports of their proxies.
 const PROXY_PORT_OFFSET: u16 = 100;
-/// An upper estimate of the average time that a fault takes, for the length of the load.
+/// An upper estimate of the average time that a fault takes, used to size the pre-signed load.
 const FAULT_DURATION_MAX: Duration = Duration::from_secs(8);
 /// The gas limit of a call of [`LOGGER`].
 const LOGGER_GAS: u64 = 100_000;
-/// How long a step waits for the acknowledgement of that call.
+/// How long a step waits for the acknowledgement of a call of [`LOGGER`].
 const LOGGER_TIMEOUT: Duration = Duration::from_secs(2);
-/// The pause between two such calls at one member, on a chain without a block time.
+/// Interval between calls of [`LOGGER`] at one member, on a chain without a block time.
 const LOGGER_PAUSE: Duration = Duration::from_millis(250);
 
 /// Disturbs a cluster under load in every way at hand, and checks that it kept its promises.
@@ -112,7 +112,7 @@ pub(crate) struct ChaosArgs {
     report: Option<PathBuf>,
 }
 
-/// Runs the command. Returns false if a promise was broken.
+/// Runs the command. Returns false if the cluster violated a guarantee.
 pub(crate) async fn run(args: &ChaosArgs, format: Format) -> anyhow::Result<bool> {
     let dir = scratch_dir("chaos")?;
     let scenario = Scenario { dir, is_temporary: true, report: args.report.clone(), format };
@@ -149,12 +149,13 @@ async fn measure(args: &ChaosArgs, scenario: &Scenario) -> anyhow::Result<Chaos>
             "the rolling upgrade and the earlier release: they need --upgrade-from",
         ),
     ];
-    let left_out: Vec<_> = omissions.iter().filter_map(|(is, text)| is.then_some(*text)).collect();
+    let left_out: Vec<_> =
+        omissions.iter().filter_map(|(is_omitted, text)| is_omitted.then_some(*text)).collect();
     left_out.iter().for_each(|text| scenario.format.note(format_args!("LEFT OUT: {text}")));
 
-    let length = Duration::try_from_secs_f64(args.minutes * 60.0)
+    let duration = Duration::try_from_secs_f64(args.minutes * 60.0)
         .context("--minutes is not a valid duration")?;
-    let longest = length.max(FAULT_DURATION_MAX.saturating_mul(args.faults.try_into()?));
+    let longest = duration.max(FAULT_DURATION_MAX.saturating_mul(args.faults.try_into()?));
     let seconds = (longest + SETTLED_WITHIN).as_secs_f64();
     let mut load = RunningLoad::start(&injector.cluster, args.tps, seconds)?;
     let readers = Readers::start(&injector.cluster.endpoints());
@@ -162,7 +163,7 @@ async fn measure(args: &ChaosArgs, scenario: &Scenario) -> anyhow::Result<Chaos>
     let plan = Plan::new(seed, args.nodes.into(), replica_count, args.upgrade_from.is_some());
     let plan = if can_lose_power { plan.with_power_cuts() } else { plan };
     let (faults, last_fault) =
-        disturb(&mut injector, plan, length, args.faults, &readers, scenario.format).await?;
+        disturb(&mut injector, plan, duration, args.faults, &readers, scenario.format).await?;
     let majority_ready = last_fault.elapsed() + mistakes::settle(&mut injector).await?;
     if let Some(upstream) = upstream {
         scenario.format.note(format_args!("taking over the followed chain and killing the leader"));
@@ -248,7 +249,7 @@ async fn emit_log(endpoint: Endpoint) -> anyhow::Result<B256> {
     client.call("eth_sendRawTransaction", json!([tx.raw])).await
 }
 
-/// Keeps a chain without a block time growing.
+/// Sends calls of [`LOGGER`] in a loop, so that a chain without a block time keeps growing.
 async fn keep_emitting_logs(endpoint: Endpoint) {
     loop {
         // The member may be down.
@@ -257,8 +258,8 @@ async fn keep_emitting_logs(endpoint: Endpoint) {
     }
 }
 
-/// Starts the cluster behind its proxies, with disks and clocks of its own where this machine
-/// allows.
+/// Starts the cluster behind its proxies, with a separate file system and wall clock for each
+/// member where this machine supports them.
 async fn start(
     args: &ChaosArgs,
     scenario: &Scenario,
@@ -282,7 +283,7 @@ async fn start(
     };
     let genesis = scenario.dir.join("genesis.json");
     std::fs::write(&genesis, features.genesis()?)?;
-    // The port before it is the restored node's.
+    // The preceding port belongs to the node that is restored from a backup.
     let upstream_port = args.port + count + 1;
     let (upstream, follow) = if features.follows {
         (
@@ -298,13 +299,13 @@ async fn start(
     // upgrade.
     let log = if args.upgrade_from.is_none() { short_log(args) } else { Vec::new() };
     let env = |id: u64| {
-        // Such a member gets its retention with its upgrade.
+        // A member of the older release gets its retention settings when it is upgraded.
         let is_old = args.upgrade_from.is_some() && id < features.archive();
         let retention = if is_old { Vec::new() } else { retentions[id as usize - 1].env() };
         [env(id), log.clone(), retention].concat()
     };
     let block_time = if features.has_instant_blocks { "0" } else { "0.1" };
-    let plan = ClusterPlan {
+    let config = ClusterPlan {
         binary: first_binary,
         genesis: &genesis,
         dir: &scenario.dir,
@@ -315,9 +316,9 @@ async fn start(
         settings: &format!("block-time = {block_time}\n{follow}{}\n", args.setting.join("\n")),
         join: Vec::new(),
     };
-    let mut cluster = Cluster::start(&plan).await?;
+    let mut cluster = Cluster::start(&config).await?;
     for id in ids().skip(args.nodes.into()) {
-        cluster.add_replica(&plan, &binary, env(id)).await?;
+        cluster.add_replica(&config, &binary, env(id)).await?;
     }
     cluster.wait_for_leader(SETTLED_WITHIN).await?;
     let backups = Backups {
@@ -346,8 +347,9 @@ async fn start(
     Ok((injector, upstream))
 }
 
-/// Variables for a log of a few seconds, so that a member with an empty disk needs a transfer; none
-/// if `--setting` bounds the log.
+/// Returns environment variables that limit the Raft log to a few seconds of entries, so that a
+/// member with an empty disk needs a state transfer. Returns none if `--setting` already limits the
+/// log.
 fn short_log(args: &ChaosArgs) -> Environment {
     let is_set = args.setting.iter().any(|line| line.contains("-entries"));
     let short =
@@ -355,19 +357,19 @@ fn short_log(args: &ChaosArgs) -> Environment {
     short.into_iter().filter(|_| !is_set).map(|(name, value)| (name, value.into())).collect()
 }
 
-/// Runs the steps of a plan for `length`, for at least `fault_count_min` faults, and at least one
-/// after the upgrade. A new block has to follow every step: otherwise a later restart could hide a
-/// cluster that was stuck. Also returns the time at which the last fault ended.
+/// Runs the steps of a fault plan for `duration`, for at least `fault_count_min` faults, and at
+/// least one after the upgrade. A new block has to follow every step: otherwise a later restart
+/// could hide a cluster that was stuck. Also returns the time at which the last fault ended.
 async fn disturb(
     injector: &mut Injector,
     mut plan: Plan,
-    length: Duration,
+    duration: Duration,
     fault_count_min: usize,
     readers: &Readers,
     format: Format,
 ) -> anyhow::Result<(FaultReport, Instant)> {
     let mut report = FaultReport::default();
-    let start = Instant::now();
+    let started_at = Instant::now();
     let mut fault_count = 0;
     loop {
         let is_upgraded = !plan.is_upgrading();
@@ -384,21 +386,24 @@ async fn disturb(
         let _ =
             tokio::time::timeout(LOGGER_TIMEOUT, emit_log(injector.cluster.endpoints().remove(0)))
                 .await;
-        format.note(format_args!("{:>7.1} s  {step}", start.elapsed().as_secs_f64()));
+        format.note(format_args!("{:>7.1} s  {step}", started_at.elapsed().as_secs_f64()));
         injector.run(&step).await.with_context(|| step.to_string())?;
         let cluster = &mut injector.cluster;
-        let end = Instant::now();
+        let step_ended_at = Instant::now();
         let height = cluster.highest_head().await.max(readers.height());
         let block = cluster.wait_for_block_above(height, SETTLED_WITHIN).await;
         cluster
             .ensure_running()
             .and(block)
             .with_context(|| format!("the cluster did not recover from this fault: {step}"))?;
-        report.add(&step, end.elapsed());
+        report.add(&step, step_ended_at.elapsed());
         fault_count += step.faults.len();
-        if is_upgraded && fault_count >= fault_count_min && start.elapsed() + step.rest >= length {
-            return Ok((report, end));
+        if is_upgraded
+            && fault_count >= fault_count_min
+            && started_at.elapsed() + step.rest >= duration
+        {
+            return Ok((report, step_ended_at));
         }
-        tokio::time::sleep_until((end + step.rest).into()).await;
+        tokio::time::sleep_until((step_ended_at + step.rest).into()).await;
     }
 }

@@ -17,9 +17,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Raft ports begin so far above the RPC ports.
+/// Offset from a member's RPC port to its Raft port.
 pub(crate) const RAFT_PORT_OFFSET: u16 = 100;
-/// Pause between two looks at a node.
+/// Interval at which a node's status is polled.
 const POLL: Duration = Duration::from_millis(5);
 /// Timeout of a status request. A slower node is treated as unresponsive.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
@@ -29,7 +29,7 @@ const ADDED_WITHIN: Duration = Duration::from_secs(60);
 /// Environment variables of a process.
 pub(crate) type Environment = Vec<(&'static str, OsString)>;
 
-/// A member's own view: the part of `blockraft_status` that is needed here.
+/// The term and leader that a member reports in `blockraft_status`.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Status {
@@ -39,7 +39,7 @@ pub(crate) struct Status {
     pub(crate) leader: Option<u64>,
 }
 
-/// One member: its id is its place in the cluster plus one.
+/// One member of the cluster. Its node id is its index in the list of members plus one.
 #[derive(Debug)]
 struct Member {
     process: Option<Process>,
@@ -53,7 +53,7 @@ struct Member {
     env: Environment,
 }
 
-/// The members.
+/// A cluster whose members are child processes on this machine.
 #[derive(Debug)]
 pub(crate) struct Cluster {
     members: Vec<Member>,
@@ -67,21 +67,21 @@ pub(crate) struct ClusterPlan<'a> {
     pub(crate) binary: &'a Path,
     /// Genesis file.
     pub(crate) genesis: &'a Path,
-    /// Data directories and logs go here.
+    /// Parent folder of the members' data directories and log files.
     pub(crate) dir: &'a Path,
-    /// Members.
+    /// Number of voters to start.
     pub(crate) count: u16,
-    /// RPC port of the first one.
+    /// RPC port of the first member. The other members use the following ports.
     pub(crate) port: u16,
     /// The port of the first member's Raft proxy, if any. Other members connect to it instead of
     /// the Raft port.
     pub(crate) raft_proxy: Option<u16>,
     /// Additional environment of each member; may be empty.
     pub(crate) env: Vec<Environment>,
-    /// More lines for every member's `node.toml`.
+    /// Additional lines for every member's `node.toml`.
     pub(crate) settings: &'a str,
-    /// Files that each member's process writes its id to before it becomes a node: how it enters a
-    /// cgroup.
+    /// For each member, the cgroup files to which its process writes its pid before it starts the
+    /// node, in order to join those cgroups.
     pub(crate) join: Vec<Vec<PathBuf>>,
 }
 
@@ -135,19 +135,25 @@ impl Cluster {
         let raft_port = plan.port + RAFT_PORT_OFFSET;
         ensure_free(port)?;
         ensure_free(raft_port + index)?;
-        let file = |end: &str| plan.dir.join(format!("node{id}{end}"));
+        let file = |suffix: &str| plan.dir.join(format!("node{id}{suffix}"));
         let datadir = file("");
         let config = file(".toml");
         let log = file(".log");
         init(binary, plan.genesis, &datadir, id)?;
-        let own = node_config(&datadir, 0, plan.port, raft_port, index);
-        std::fs::write(&config, format!("{}bootstrap = false\n{own}", plan.settings))?;
+        let member_config = node_config(&datadir, 0, plan.port, raft_port, index);
+        std::fs::write(&config, format!("{}bootstrap = false\n{member_config}", plan.settings))?;
         let (leader, _) = self.wait_for_leader(ADDED_WITHIN).await?;
-        let Member { binary: program, datadir: through, .. } = self.member(leader);
-        let dialled = plan.raft_proxy.unwrap_or(raft_port) + index;
+        let Member { binary: program, datadir: leader_datadir, .. } = self.member(leader);
+        let advertised_raft_port = plan.raft_proxy.unwrap_or(raft_port) + index;
         let mut add = Command::new(program);
-        add.args(["member", "add", &format!("{id}=127.0.0.1:{dialled}/127.0.0.1:{port}")]);
-        Process::start(add.arg("--datadir").arg(through), &log)?.succeed(ADDED_WITHIN).await?;
+        add.args([
+            "member",
+            "add",
+            &format!("{id}=127.0.0.1:{advertised_raft_port}/127.0.0.1:{port}"),
+        ]);
+        Process::start(add.arg("--datadir").arg(leader_datadir), &log)?
+            .succeed(ADDED_WITHIN)
+            .await?;
         let endpoint = Endpoint::local(port);
         self.members.push(Member {
             process: None,
@@ -165,17 +171,17 @@ impl Cluster {
         Ok(id.into())
     }
 
-    /// The JSON-RPC addresses of all members, by id.
+    /// Returns the JSON-RPC endpoints of all members, in the order of their ids.
     pub(crate) fn endpoints(&self) -> Vec<Endpoint> {
         self.members.iter().map(|member| member.endpoint.clone()).collect()
     }
 
-    /// Process ids of the members that run, by id.
+    /// Returns the process ids of the running members, in the order of their node ids.
     pub(crate) fn pids(&self) -> Vec<u32> {
         self.members.iter().filter_map(|m| m.process.as_ref()).map(Process::pid).collect()
     }
 
-    /// Ids of the members that run.
+    /// Returns the node ids of the running members.
     pub(crate) fn running(&self) -> Vec<u64> {
         let ids = 1..=self.members.len() as u64;
         ids.filter(|id| self.members[*id as usize - 1].process.is_some()).collect()
@@ -185,7 +191,7 @@ impl Cluster {
         &mut self.members[id as usize - 1]
     }
 
-    /// Starts a member that does not run.
+    /// Starts a member that is not running.
     pub(crate) fn start_member(&mut self, id: u64) -> anyhow::Result<()> {
         let member = self.member(id);
         ensure!(member.process.is_none(), "node {id} is already running");
@@ -203,7 +209,7 @@ impl Cluster {
         Ok(self.member(id).process.take().expect("it was just started"))
     }
 
-    /// Waits until a member's process answers requests.
+    /// Waits until a member's process responds to requests.
     pub(crate) async fn wait_until_started(&mut self, id: u64) -> anyhow::Result<()> {
         let Member { process, endpoint, .. } = self.member(id);
         let process = process.as_mut().with_context(|| format!("node {id} is not running"))?;
@@ -215,12 +221,12 @@ impl Cluster {
         binary.clone_into(&mut self.member(id).binary);
     }
 
-    /// Adds variables for all members, from their next start on.
+    /// Adds environment variables for all members. They take effect at each member's next start.
     pub(crate) fn add_env(&mut self, env: &Environment) {
         self.members.iter_mut().for_each(|member| member.env.extend(env.iter().cloned()));
     }
 
-    /// Adds variables for one member, from its next start on.
+    /// Adds environment variables for one member. They take effect at its next start.
     pub(crate) fn add_member_env(&mut self, id: u64, env: Environment) {
         self.member(id).env.extend(env);
     }
@@ -249,9 +255,9 @@ impl Cluster {
     pub(crate) async fn wait_until_it_votes(
         &mut self,
         id: u64,
-        within: Duration,
+        timeout: Duration,
     ) -> anyhow::Result<()> {
-        let until = Instant::now() + within;
+        let deadline = Instant::now() + timeout;
         loop {
             let call =
                 self.member(id).client.call::<serde_json::Value>("blockraft_status", json!([]));
@@ -261,12 +267,15 @@ impl Cluster {
             {
                 return Ok(());
             }
-            ensure!(Instant::now() < until, "node {id} did not become a voter within {within:?}");
+            ensure!(
+                Instant::now() < deadline,
+                "node {id} did not become a voter within {timeout:?}"
+            );
             tokio::time::sleep(POLL).await;
         }
     }
 
-    /// Fails if a member has ended without being stopped or killed.
+    /// Fails if a member has exited without being stopped or killed.
     pub(crate) fn ensure_running(&mut self) -> anyhow::Result<()> {
         let mut processes = self.members.iter_mut().filter_map(|member| member.process.as_mut());
         processes.try_for_each(Process::ensure_running)
@@ -279,7 +288,7 @@ impl Cluster {
         process.kill()
     }
 
-    /// Stops a member with SIGTERM, and waits until it has ended.
+    /// Stops a member with SIGTERM, and waits until it has exited.
     pub(crate) async fn stop_member(&mut self, id: u64) -> anyhow::Result<()> {
         let process = self.member(id).process.take();
         let process = process.with_context(|| format!("node {id} is not running"))?;
@@ -298,21 +307,21 @@ impl Cluster {
         processes.into_iter().try_for_each(Process::terminate)
     }
 
-    /// A member's status; `None` when it does not answer in time.
+    /// Returns a member's Raft status, or `None` if it does not respond in time.
     pub(crate) async fn status(&mut self, id: u64) -> Option<Status> {
         let client = &mut self.member(id).client;
         let call = client.call("blockraft_status", json!([]));
         tokio::time::timeout(STATUS_TIMEOUT, call).await.ok()?.ok()
     }
 
-    /// Height of a member's last block; `None` when it does not answer in time.
+    /// Returns the number of a member's latest block, or `None` if it does not respond in time.
     pub(crate) async fn head(&mut self, id: u64) -> Option<u64> {
         let client = &mut self.member(id).client;
         let call = client.call::<U64>("eth_blockNumber", json!([]));
         Some(tokio::time::timeout(STATUS_TIMEOUT, call).await.ok()?.ok()?.to())
     }
 
-    /// The highest head among the members that run.
+    /// Returns the highest block number among the running members.
     pub(crate) async fn highest_head(&mut self) -> u64 {
         let mut highest = 0;
         for id in self.running() {
@@ -321,9 +330,13 @@ impl Cluster {
         highest
     }
 
-    /// Waits until every running member names the same running leader; its id and term.
-    pub(crate) async fn wait_for_leader(&mut self, within: Duration) -> anyhow::Result<(u64, u64)> {
-        let until = Instant::now() + within;
+    /// Waits until every running member reports the same running leader, and returns the leader's
+    /// id and term.
+    pub(crate) async fn wait_for_leader(
+        &mut self,
+        timeout: Duration,
+    ) -> anyhow::Result<(u64, u64)> {
+        let deadline = Instant::now() + timeout;
         loop {
             let running = self.running();
             let mut views = Vec::new();
@@ -337,28 +350,30 @@ impl Cluster {
                 return Ok((*leader, *term));
             }
             ensure!(
-                Instant::now() < until,
-                "the nodes did not agree on a leader within {within:?}: {views:?}"
+                Instant::now() < deadline,
+                "the nodes did not agree on a leader within {timeout:?}: {views:?}"
             );
             tokio::time::sleep(POLL).await;
         }
     }
 
-    /// Waits until a running member names a running leader other than `dead`; its id.
+    /// Waits until a running member reports a leader other than `old_leader`, and returns its id.
     pub(crate) async fn wait_for_other_leader(
         &mut self,
-        dead: u64,
-        within: Duration,
+        old_leader: u64,
+        timeout: Duration,
     ) -> anyhow::Result<u64> {
-        let until = Instant::now() + within;
+        let deadline = Instant::now() + timeout;
         loop {
             for id in self.running() {
                 let view = self.status(id).await;
-                if let Some(leader) = view.and_then(|view| view.leader).filter(|id| *id != dead) {
+                if let Some(leader) =
+                    view.and_then(|view| view.leader).filter(|id| *id != old_leader)
+                {
                     return Ok(leader);
                 }
             }
-            ensure!(Instant::now() < until, "no new leader was elected within {within:?}");
+            ensure!(Instant::now() < deadline, "no new leader was elected within {timeout:?}");
             tokio::time::sleep(POLL).await;
         }
     }
@@ -367,35 +382,35 @@ impl Cluster {
     pub(crate) async fn wait_for_block_above(
         &mut self,
         height: u64,
-        within: Duration,
+        timeout: Duration,
     ) -> anyhow::Result<()> {
-        let until = Instant::now() + within;
+        let deadline = Instant::now() + timeout;
         while self.highest_head().await <= height {
             ensure!(
-                Instant::now() < until,
-                "no block above {height} was produced within {within:?}"
+                Instant::now() < deadline,
+                "no block above {height} was produced within {timeout:?}"
             );
             tokio::time::sleep(POLL).await;
         }
         Ok(())
     }
 
-    /// Waits until one member has a height that the others have passed.
+    /// Waits until a member's chain has reached `height`.
     pub(crate) async fn wait_for_member(
         &mut self,
         id: u64,
         height: u64,
-        within: Duration,
+        timeout: Duration,
     ) -> anyhow::Result<()> {
-        let until = Instant::now() + within;
+        let deadline = Instant::now() + timeout;
         loop {
             let head = self.head(id).await;
             if head.is_some_and(|head| head >= height) {
                 return Ok(());
             }
             ensure!(
-                Instant::now() < until,
-                "node {id} did not reach block {height} within {within:?}: its head is {head:?}"
+                Instant::now() < deadline,
+                "node {id} did not reach block {height} within {timeout:?}: its head is {head:?}"
             );
             tokio::time::sleep(POLL).await;
         }
@@ -425,7 +440,7 @@ pub(crate) fn init(binary: &Path, genesis: &Path, datadir: &Path, id: u16) -> an
     Ok(())
 }
 
-/// `node.toml`: keys are the flags of `blockraft node`.
+/// Returns the text of a member's `node.toml`, whose keys are the flags of `blockraft node`.
 fn node_config(datadir: &Path, count: u16, port: u16, proxy: u16, index: u16) -> String {
     let raft_port = port + RAFT_PORT_OFFSET;
     let mut text = format!(

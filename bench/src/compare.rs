@@ -27,11 +27,11 @@ use std::{
 /// Block gas limit on both sides. anvil's default of 30 million holds only 1,428 transfers and
 /// would be the bottleneck.
 const GAS_LIMIT: u64 = 1_000_000_000;
-/// Receipts that are read after a run. anvil needs minutes for all of them.
+/// Number of receipts that are read after a run. anvil needs minutes for all of them.
 const RECEIPT_SAMPLE: usize = 200;
 
-/// Transactions per block when the floors are measured. It is below one second of load, so that a
-/// block of any workload fits.
+/// Transactions per block when the minimum stage costs are measured. It is below one second of
+/// load, so that a block of any workload fits.
 const FLOORS_BLOCK: usize = 10_000;
 
 /// The columns of the text report.
@@ -96,7 +96,7 @@ pub(crate) struct PeerArgs {
     options: SendOptions,
 }
 
-/// How a client sends: on how many connections, and how many transactions in a request.
+/// The number of connections on which a client sends, and the number of transactions per request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct Sending {
     pub(crate) connections: usize,
@@ -123,7 +123,7 @@ impl fmt::Display for Sending {
     }
 }
 
-/// All runs, file by file.
+/// The results of all runs on BlockRaFT, anvil and Hardhat, grouped by workload file.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Comparison {
@@ -149,15 +149,15 @@ pub(crate) struct Workloads {
 pub(crate) struct ClusterRuns {
     pub(crate) nodes: u16,
     pub(crate) runs: Vec<Report>,
-    /// Median rate over anvil's.
+    /// Median rate of included transactions, divided by anvil's.
     included_ratio: f64,
-    /// Median CPU per transaction, of all nodes, over anvil's.
+    /// Median CPU time per transaction, summed over all nodes and divided by anvil's.
     cpu_ratio: f64,
     /// Median CPU per transaction, divided by the sum of the stages' minimum costs.
     floors_ratio: f64,
 }
 
-/// Runs the command. False when a run lost a transaction.
+/// Runs the command. Returns false if a run lost a transaction.
 pub(crate) async fn run(args: &CompareArgs, format: Format) -> anyhow::Result<bool> {
     let comparison = measure(&args.peers, &args.file, format).await?;
     if let Some(path) = &args.report {
@@ -167,7 +167,8 @@ pub(crate) async fn run(args: &CompareArgs, format: Format) -> anyhow::Result<bo
     Ok(comparison.is_clean())
 }
 
-/// Sends every file to every program. Data and logs stay when a run lost a transaction.
+/// Sends every workload file to every compared program. Data and logs are not deleted if a run lost
+/// a transaction.
 pub(crate) async fn measure(
     args: &PeerArgs,
     files: &[PathBuf],
@@ -177,11 +178,12 @@ pub(crate) async fn measure(
     ensure!(args.runs > 0 && !args.nodes.is_empty(), "--runs and --nodes must be at least 1");
     let dir = scratch_dir("compare")?;
     let mut comparison = Comparison { files: Vec::new() };
-    let usual = [Sending { connections: args.options.connections, batch: args.options.batch }];
-    let ways = if args.sending.is_empty() { &usual[..] } else { &args.sending };
+    let default_mode =
+        [Sending { connections: args.options.connections, batch: args.options.batch }];
+    let sending_modes = if args.sending.is_empty() { &default_mode[..] } else { &args.sending };
     for file in files {
         let workload = Workload::read(file)?;
-        for &Sending { connections, batch } in ways {
+        for &Sending { connections, batch } in sending_modes {
             let options = SendOptions { connections, batch, ..args.options.clone() };
             let args = PeerArgs { options, ..args.clone() };
             comparison.files.push(compare(&args, &binary, file, &workload, &dir, format).await?);
@@ -202,9 +204,9 @@ async fn compare(
     format: Format,
 ) -> anyhow::Result<Workloads> {
     let [mut anvil, mut hardhat] = [const { Vec::new() }; 2];
-    let mut ours: Vec<Vec<Report>> = vec![Vec::new(); args.nodes.len()];
+    let mut blockraft_runs: Vec<Vec<Report>> = vec![Vec::new(); args.nodes.len()];
     for run in 1..=args.runs {
-        for (nodes, runs) in args.nodes.iter().zip(&mut ours) {
+        for (nodes, runs) in args.nodes.iter().zip(&mut blockraft_runs) {
             let datadir = dir.join("data");
             let command = blockraft_command(binary, args, *nodes, &datadir);
             let report =
@@ -213,11 +215,11 @@ async fn compare(
             format.note(format_args!("{} run {run}, {nodes} nodes: {report}", file.display()));
             runs.push(report);
         }
-        let others = [
+        let other_programs = [
             (Some(anvil_command(args)), &mut anvil, "anvil.log"),
             (hardhat_command(args, dir)?, &mut hardhat, "hardhat.log"),
         ];
-        for (command, runs, log) in others {
+        for (command, runs, log) in other_programs {
             let Some(command) = command else { continue };
             let report = run_one(command, args, 1, workload, &dir.join(log)).await?;
             format.note(format_args!("{} run {run}: {report}", file.display()));
@@ -227,7 +229,7 @@ async fn compare(
     let floors = floors::measure(workload, FLOORS_BLOCK)?;
     let anvil_rate = median(anvil.iter().map(rate));
     let anvil_cpu = median(anvil.iter().map(cpu));
-    let blockraft = args.nodes.iter().zip(ours).map(|(nodes, runs)| ClusterRuns {
+    let blockraft = args.nodes.iter().zip(blockraft_runs).map(|(nodes, runs)| ClusterRuns {
         nodes: *nodes,
         included_ratio: median(runs.iter().map(rate)) / anvil_rate,
         cpu_ratio: median(runs.iter().map(cpu)) / anvil_cpu,
@@ -276,8 +278,8 @@ fn anvil_command(args: &PeerArgs) -> Command {
     command
 }
 
-/// Hardhat's node with the same chain. Its settings come from a file, and it runs in the folder of
-/// its project alone.
+/// Returns the command that starts Hardhat's node with the same chain settings. Hardhat reads them
+/// from a file, and runs only in its project's folder.
 fn hardhat_command(args: &PeerArgs, dir: &Path) -> anyhow::Result<Option<Command>> {
     let Some(program) = &args.hardhat else { return Ok(None) };
     let program = program.canonicalize().with_context(|| program.display().to_string())?;
@@ -336,11 +338,11 @@ pub(crate) fn cpu(report: &Report) -> f64 {
 }
 
 impl Comparison {
-    /// Whether no run lost a transaction.
+    /// Returns true if no run lost a transaction.
     pub(crate) fn is_clean(&self) -> bool {
         self.files.iter().all(|file| {
-            let ours = file.blockraft.iter().flat_map(|cluster| &cluster.runs);
-            ours.chain(&file.anvil).chain(&file.hardhat).all(Report::is_clean)
+            let blockraft_runs = file.blockraft.iter().flat_map(|cluster| &cluster.runs);
+            blockraft_runs.chain(&file.anvil).chain(&file.hardhat).all(Report::is_clean)
         })
     }
 }
@@ -378,8 +380,9 @@ impl fmt::Display for Comparison {
     }
 }
 
-fn spread(reports: &[Report], of: fn(&Report) -> f64, scale: f64) -> String {
-    let Spread { min, value, max } = Spread::of(reports.iter().map(|report| of(report) * scale));
+fn spread(reports: &[Report], select_value: fn(&Report) -> f64, scale: f64) -> String {
+    let Spread { min, value, max } =
+        Spread::of(reports.iter().map(|report| select_value(report) * scale));
     format!("{value:.0} ({min:.0}-{max:.0})")
 }
 

@@ -3,14 +3,15 @@
 use anyhow::Context;
 use nix::time::ClockId;
 
-/// The clock of this process's CPU time. nix names it on some systems only.
+/// The clock of this process's CPU time. The nix crate defines a constant for it only on some
+/// systems.
 pub(crate) const PROCESS_CPU: ClockId = ClockId::from_raw(nix::libc::CLOCK_PROCESS_CPUTIME_ID);
 
 /// Milliseconds in a clock tick of `/proc/PID/stat`: `sysconf(_SC_CLK_TCK)` is 100 on every Linux.
 const TICK_MS: u64 = 10;
 
-/// CPU time that all threads of a process have used so far, user and system, milliseconds. Errors
-/// when there is no such process.
+/// Returns the user and system CPU time that all threads of a process have used so far, in
+/// milliseconds. Fails if there is no such process.
 pub(crate) fn process_cpu_ms(pid: u32) -> anyhow::Result<u64> {
     if !cfg!(target_os = "linux") {
         return cpu_ms_from_ps(pid);
@@ -20,8 +21,8 @@ pub(crate) fn process_cpu_ms(pid: u32) -> anyhow::Result<u64> {
     cpu_ms(&stat).with_context(|| format!("{path} does not have the format described in proc(5)"))
 }
 
-/// Returns the CPU time of a process in milliseconds, without the steps of [`process_cpu_ms`].
-/// `None` if the process has ended, or the system has no such clock.
+/// Returns the CPU time of a process in milliseconds, without the 10 ms granularity of
+/// [`process_cpu_ms`]. Returns `None` if the process has exited, or the system has no such clock.
 pub(crate) fn precise_cpu_ms(pid: u32) -> Option<f64> {
     #[cfg(target_os = "linux")]
     let clock = ClockId::pid_cpu_clock_id(nix::unistd::Pid::from_raw(pid as i32)).ok();
@@ -31,7 +32,8 @@ pub(crate) fn precise_cpu_ms(pid: u32) -> Option<f64> {
     Some(time.tv_sec() as f64 * 1e3 + time.tv_nsec() as f64 / 1e6)
 }
 
-/// The command in field 2 may hold spaces and brackets, so fields count from its last bracket.
+/// Parses the CPU time from the text of `/proc/PID/stat`. The command name in field 2 may contain
+/// spaces and brackets, so fields are counted from its last bracket.
 fn cpu_ms(stat: &str) -> Option<u64> {
     let mut fields = stat.rsplit_once(')')?.1.split_ascii_whitespace();
     let user_ticks: u64 = fields.nth(11)?.parse().ok()?;
@@ -39,7 +41,7 @@ fn cpu_ms(stat: &str) -> Option<u64> {
     Some((user_ticks + system_ticks) * TICK_MS)
 }
 
-/// Asks `ps` for the CPU time of a process, on systems without `/proc`.
+/// Queries `ps` for the CPU time of a process, on systems without `/proc`.
 fn cpu_ms_from_ps(pid: u32) -> anyhow::Result<u64> {
     let output =
         std::process::Command::new("ps").args(["-o", "time=", "-p", &pid.to_string()]).output();

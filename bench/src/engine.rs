@@ -1,5 +1,5 @@
-//! `blockraft-bench engine`: the block engine against a plain loop over revm, as ratios taken in
-//! one run.
+//! `blockraft-bench engine`: compares the block execution engine with a baseline loop over revm,
+//! and reports ratios measured within one run.
 //!
 //! Both sides run the same transactions on the same in-memory state, alternately. Each ratio
 //! compares two adjacent runs. A row is judged by the median of its ratios, or by the minimum of
@@ -17,8 +17,6 @@ use crate::output::Format;
 use anyhow::Context;
 use clap::{Args, ValueEnum};
 pub(crate) use report::Report as EngineReport;
-
-use report::Report;
 use std::path::PathBuf;
 
 /// `blockraft-bench engine`
@@ -60,20 +58,20 @@ enum Group {
     Ecrecover,
 }
 
-/// Measures a group of rows, with a number of repetitions.
-type Measure = fn(usize, &mut Report) -> anyhow::Result<()>;
+/// A function that measures one group of report rows, given the number of repetitions.
+type Measure = fn(usize, &mut EngineReport) -> anyhow::Result<()>;
 
-/// Disables transparent huge pages for both sides, as a serving node does.
+/// Disables transparent huge pages for the engine and the baseline, as a serving node does.
 fn use_small_pages() -> anyhow::Result<()> {
     #[cfg(target_os = "linux")]
     nix::sys::prctl::set_thp_disable(true).context("cannot disable transparent huge pages")?;
     Ok(())
 }
 
-/// Made blocks on one thread and on two.
-pub(crate) fn made_blocks(repeats: usize) -> anyhow::Result<Report> {
+/// Measures the execution of synthetic blocks on one thread and on two.
+pub(crate) fn made_blocks(repeats: usize) -> anyhow::Result<EngineReport> {
     use_small_pages()?;
-    let mut report = Report::default();
+    let mut report = EngineReport::default();
     rows::measure_tracking(repeats, &mut report)?;
     rows::threads(repeats, &mut report)?;
     Ok(report)
@@ -82,9 +80,9 @@ pub(crate) fn made_blocks(repeats: usize) -> anyhow::Result<Report> {
 /// Runs the measurements and prints the report. Returns `false` if a row misses its required bound.
 pub(crate) fn run(args: &EngineArgs, format: Format) -> anyhow::Result<bool> {
     use_small_pages()?;
-    let mut report = Report::default();
+    let mut report = EngineReport::default();
     let repeats = args.repeats as usize;
-    let wanted = |group| args.only.is_empty() || args.only.contains(&group);
+    let is_selected = |group| args.only.is_empty() || args.only.contains(&group);
     let groups: [(Group, Measure); 7] = [
         (Group::Traced, rows::measure_tracking),
         (Group::Threads, rows::threads),
@@ -95,12 +93,12 @@ pub(crate) fn run(args: &EngineArgs, format: Format) -> anyhow::Result<bool> {
         (Group::Ecrecover, rows::recoveries),
     ];
     for (group, measure) in groups {
-        if wanted(group) {
+        if is_selected(group) {
             format.note(format_args!("measuring: {group:?}"));
             measure(repeats, &mut report)?;
         }
     }
-    if wanted(Group::Mainnet) {
+    if is_selected(Group::Mainnet) {
         format.note("measuring: Mainnet");
         mainnet::measure(args, &mut report)?;
     }

@@ -139,26 +139,26 @@ async fn kill_under_load(
 
 async fn kill_once(cluster: &mut Cluster, round: u32, is_planned: bool) -> anyhow::Result<Round> {
     let (killed, term) = cluster.wait_for_leader(STEP_WITHIN).await?;
-    let kill = Instant::now();
+    let killed_at = Instant::now();
     if is_planned {
         cluster.stop_member(killed).await?
     } else {
         cluster.kill_member(killed)?
     }
     let new_leader = cluster.wait_for_other_leader(killed, STEP_WITHIN).await?;
-    let leader_ms = millis_since(kill);
+    let leader_ms = millis_since(killed_at);
     // Blocks of the dead leader may still be applied meanwhile: only a later one counts.
     let height = cluster.highest_head().await;
     cluster.wait_for_block_above(height, STEP_WITHIN).await?;
-    let block_ms = millis_since(kill);
-    let start = Instant::now();
+    let block_ms = millis_since(killed_at);
+    let started_at = Instant::now();
     let height = cluster.highest_head().await;
     cluster.start_member(killed)?;
     cluster.wait_for_member(killed, height, STEP_WITHIN).await?;
-    let catch_up_ms = millis_since(start);
+    let catch_up_ms = millis_since(started_at);
     Ok(Round { round, killed, term, new_leader, leader_ms, block_ms, catch_up_ms })
 }
 
-fn millis_since(start: Instant) -> f64 {
-    start.elapsed().as_secs_f64() * 1e3
+fn millis_since(started_at: Instant) -> f64 {
+    started_at.elapsed().as_secs_f64() * 1e3
 }

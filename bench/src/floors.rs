@@ -25,9 +25,9 @@ use rayon::ThreadPoolBuilder;
 use serde::Serialize;
 use std::{collections::BTreeMap, fmt, fs::File, io::Write, path::PathBuf, sync::Arc};
 
-/// Gas of a block: no limit here.
+/// Block gas limit, high enough that it never limits a block.
 const GAS_LIMIT: u64 = 1_000_000_000;
-/// Room for the bare tables.
+/// Maximum size of the baseline MDBX tables.
 const TABLES_BYTES_MAX: usize = 16 << 30;
 
 /// Measures the least that each stage of a transaction's way costs.
@@ -41,7 +41,7 @@ pub(crate) struct FloorsArgs {
     block: usize,
 }
 
-/// CPU microseconds for each transaction.
+/// The minimum CPU time of each stage of transaction processing, in microseconds per transaction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Floors {
@@ -49,13 +49,14 @@ pub(crate) struct Floors {
     decode: f64,
     /// Cost of sender recovery, done in batches.
     recover: f64,
-    /// revm over its own database in memory.
+    /// Cost of execution by revm on its own in-memory database.
     pub(crate) execute: f64,
-    /// New keys into the trie, and one root a block.
+    /// Cost of updating the state trie, with one root computation per block.
     trie: f64,
-    /// Sorted upserts of the changed keys into bare tables, one MDBX transaction and sync a block.
+    /// Cost of upserting the changed keys, sorted, into plain MDBX tables, with one transaction and
+    /// one sync per block.
     tables: f64,
-    /// The entries appended to a file, synced one by one.
+    /// Cost of appending the log entries to a file, with a sync after each.
     log: f64,
 }
 
@@ -86,18 +87,18 @@ pub(crate) fn run(args: &FloorsArgs, format: Format) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Measures every stage with blocks of `block` transactions.
-pub(crate) fn measure(workload: &Workload, block: usize) -> anyhow::Result<Floors> {
+/// Measures every stage with blocks of `txs_per_block` transactions.
+pub(crate) fn measure(workload: &Workload, txs_per_block: usize) -> anyhow::Result<Floors> {
     ensure!(
-        block > 0 && !workload.measured.is_empty(),
+        txs_per_block > 0 && !workload.measured.is_empty(),
         "nothing to measure: the workload is empty or the block size is 0"
     );
-    // The trie hashes on all threads it is given: here one.
-    let one = ThreadPoolBuilder::new().num_threads(1).build()?;
-    one.install(|| Chain::new()?.run(workload, block))
+    // The trie hashes on all threads of the current pool, so limit the pool to one.
+    let single_thread_pool = ThreadPoolBuilder::new().num_threads(1).build()?;
+    single_thread_pool.install(|| Chain::new()?.run(workload, txs_per_block))
 }
 
-/// The chain that the stages make together.
+/// Builds a chain stage by stage, and accumulates the CPU time of each stage.
 struct Chain {
     genesis: ClusterGenesis,
     state: MemoryState,
@@ -130,27 +131,27 @@ impl Chain {
         Ok(Self { genesis, state, trie, parent, recoverer, dir, floors: Floors::default() })
     }
 
-    fn run(mut self, workload: &Workload, block: usize) -> anyhow::Result<Floors> {
+    fn run(mut self, workload: &Workload, txs_per_block: usize) -> anyhow::Result<Floors> {
         let setup = raw(&workload.setup)?;
         let measured = raw(&workload.measured)?;
-        for batch in setup.chunks(block) {
+        for batch in setup.chunks(txs_per_block) {
             self.block(batch, None)?;
         }
         self.floors = Floors::default();
         let tables = PlainTables::open(&self.dir.path().join("tables"), TABLES_BYTES_MAX)?;
         let log = File::create(self.dir.path().join("log"))?;
-        for batch in measured.chunks(block) {
+        for batch in measured.chunks(txs_per_block) {
             self.block(batch, Some((&tables, &log)))?;
         }
-        let each = 1e6 / measured.len() as f64;
+        let seconds_to_us_per_tx = 1e6 / measured.len() as f64;
         let Floors { decode, recover, execute, trie, tables, log } = self.floors;
         Ok(Floors {
-            decode: decode * each,
-            recover: recover * each,
-            execute: execute * each,
-            trie: trie * each,
-            tables: tables * each,
-            log: log * each,
+            decode: decode * seconds_to_us_per_tx,
+            recover: recover * seconds_to_us_per_tx,
+            execute: execute * seconds_to_us_per_tx,
+            trie: trie * seconds_to_us_per_tx,
+            tables: tables * seconds_to_us_per_tx,
+            log: log * seconds_to_us_per_tx,
         })
     }
 
@@ -235,7 +236,7 @@ fn attributes(timestamp: u64) -> BlockAttributes {
 
 type Records<K> = Vec<(K, Vec<u8>)>;
 
-/// The flat state's records of a diff, sorted by hashed key.
+/// Returns the flat state's account and storage records for a diff, sorted by hashed key.
 fn records(diff: &StateDiff) -> (Records<[u8; 32]>, Records<[u8; 64]>) {
     let mut accounts = BTreeMap::new();
     let mut slots = BTreeMap::new();
@@ -249,10 +250,10 @@ fn records(diff: &StateDiff) -> (Records<[u8; 32]>, Records<[u8; 64]>) {
         }
         for change in &account.storage {
             let slot = keccak256(change.slot.to_be_bytes::<32>());
-            let mut place = [0; 64];
-            place[..32].copy_from_slice(&key[..]);
-            place[32..].copy_from_slice(&slot[..]);
-            slots.insert(place, U256::to_be_bytes_trimmed_vec(&change.value));
+            let mut storage_key = [0; 64];
+            storage_key[..32].copy_from_slice(&key[..]);
+            storage_key[32..].copy_from_slice(&slot[..]);
+            slots.insert(storage_key, U256::to_be_bytes_trimmed_vec(&change.value));
         }
     }
     (accounts.into_iter().collect(), slots.into_iter().collect())

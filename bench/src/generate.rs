@@ -1,4 +1,5 @@
-//! `blockraft-bench gen`: a workload from a seed. Same arguments, same bytes.
+//! `blockraft-bench gen`: generates a signed workload from a seed. The same arguments give the same
+//! bytes.
 
 pub(crate) mod conflicts;
 pub(crate) mod contracts;
@@ -31,15 +32,15 @@ sol! {
 
 /// Creation code of `bin/blockraft/contracts/Token.sol`.
 const TOKEN_CREATION_CODE: &str = include_str!("../../bin/blockraft/contracts/Token.bin");
-/// Deploying the token takes 387,000 gas or so.
+/// Gas limit of a contract deployment. The token needs about 387,000 gas.
 const DEPLOY_GAS: u64 = 600_000;
-/// A mint writes two slots, of which the first may be new.
+/// Gas limit of a mint, which writes two slots, of which the first may be new.
 const MINT_GAS: u64 = 100_000;
-/// A transfer to a holder that had nothing takes 51,000 gas or so.
+/// Gas limit of a token transfer. One to a new holder needs about 51,000 gas.
 const TOKEN_TRANSFER_GAS: u64 = 65_000;
 const TRANSFER_GAS: u64 = 21_000;
 /// Creation code of a contract that hashes 64 bytes as often as the first word of its input says,
-/// adds what comes out to four slots that follow the second word, and logs it.
+/// adds the result to four slots that follow the second word, and logs it.
 const MIXER_CREATION_CODE: [u8; 101] = hex!(
     "605c8060095f395ff3"
     "6020355f52"
@@ -48,19 +49,20 @@ const MIXER_CREATION_CODE: [u8; 101] = hex!(
     "6020356003018054602051019055"
     "600160206020a100"
 );
-/// Hashes of a heavy call: about 0.18 ms, as a swap of Uniswap V3 takes.
+/// Number of hashes that a heavy call computes. They take about 0.18 ms, like a Uniswap V3 swap.
 pub(crate) const HEAVY_HASHES: u64 = 450;
 /// Gas limit of a heavy call.
 const HEAVY_GAS: u64 = 250_000;
-/// Contracts that heavy calls are spread over.
+/// Number of contracts over which heavy calls are spread.
 const MIXER_COUNT: u64 = 64;
-/// 100 gwei: stays above the base fee however full the blocks of a run are.
+/// Fee cap of generated transactions: 100 gwei, which stays above the base fee however full the
+/// blocks of a run are.
 const MAX_FEE_PER_GAS: u128 = 100_000_000_000;
-/// 1 gwei.
+/// Priority fee of generated transactions: 1 gwei.
 const PRIORITY_FEE_PER_GAS: u128 = 1_000_000_000;
-/// The level of conflict where none is given, percent.
+/// Default percentage of transaction pairs that conflict.
 pub(crate) const DEFAULT_CONFLICT: u8 = 3;
-/// Accounts that `stress-10k.json` funds.
+/// Total number of accounts that `stress-10k.json` funds.
 pub(crate) const ACCOUNT_COUNT_MAX: usize = DEV_ACCOUNT_COUNT + accounts::STRESS_ACCOUNT_COUNT;
 
 /// The kind of transactions.
@@ -81,7 +83,7 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    /// Returns the contract of a workload that has a level of conflict.
+    /// Returns the workload's contract if its conflict rate is configurable.
     fn contract(self) -> Option<Contract> {
         match self {
             Self::Wallet => Some(Contract::Wallet),
@@ -90,7 +92,8 @@ impl Kind {
         }
     }
 
-    /// Whether executing one takes longer than recovering its sender.
+    /// Returns whether executing a transaction of this kind takes longer than recovering its
+    /// sender.
     pub(crate) fn is_heavy(self) -> bool {
         matches!(self, Self::Heavy | Self::Hot)
     }
@@ -275,7 +278,7 @@ pub(crate) fn sign_all(
         .collect()
 }
 
-/// A transaction before it has a nonce.
+/// A transaction that has no nonce and no signature yet.
 pub(crate) struct Call {
     sender: usize,
     to: TxKind,
@@ -297,7 +300,8 @@ fn transfer_calls(args: &GenArgs) -> Vec<Call> {
     (0..args.count).map(call).collect()
 }
 
-/// The first sender deploys and mints: its nonces put the token before the coins.
+/// Returns the calls of the ERC-20 workload. The first sender both deploys and mints, so its nonces
+/// order the deployment before the mints.
 fn token_calls(args: &GenArgs, senders: &[PrivateKeySigner]) -> Vec<Call> {
     let token = senders[0].address().create(args.nonce);
     let setup = |to, input: Vec<u8>, gas_limit| Call {
@@ -328,7 +332,8 @@ fn token_calls(args: &GenArgs, senders: &[PrivateKeySigner]) -> Vec<Call> {
     calls
 }
 
-/// The first sender deploys the contracts. Each sender has one of them, and slots of its own there.
+/// Returns the calls of the heavy and hot workloads. The first sender deploys the hashing
+/// contracts. In the heavy workload, each sender uses one of them, and its own slots there.
 fn mixer_calls(args: &GenArgs, senders: &[PrivateKeySigner]) -> Vec<Call> {
     let deployer = senders[0].address();
     let hashes = args.conflicts.weight.unwrap_or(HEAVY_HASHES);
@@ -374,7 +379,7 @@ fn holder_calls(
     Ok((senders, calls))
 }
 
-/// One transfer of a wei to the receiver with this number.
+/// Signs a transfer of one wei to the recipient with this number.
 pub(crate) fn transfer(
     signer: &PrivateKeySigner,
     chain_id: u64,
@@ -406,7 +411,7 @@ pub(crate) fn call(
     sign(signer, chain_id, nonce, Call { sender: 0, to, value, input, gas_limit, phase: None })
 }
 
-/// An address without a known key.
+/// Derives a recipient address, whose private key is unknown, from a seed and an index.
 pub(crate) fn recipient(seed: u64, index: u64) -> Address {
     let preimage = [b"blockraft recipient", &seed.to_be_bytes()[..], &index.to_be_bytes()].concat();
     Address::from_word(keccak256(preimage))

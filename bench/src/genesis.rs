@@ -1,5 +1,5 @@
-//! `blockraft-bench genesis`: writes the files of `genesis/`, which are committed and must equal
-//! it.
+//! `blockraft-bench genesis`: writes the files of `genesis/`, whose committed versions must equal
+//! this command's output.
 
 use crate::{accounts, output::Format, predeploys::predeploys};
 use alloy_genesis::GenesisAccount;
@@ -17,7 +17,7 @@ pub(crate) const CHAIN_ID: u64 = 1337;
 const GAS_LIMIT_DEV: u64 = 100_000_000;
 /// Gas limit of the stress chain. It fits 47,619 transfers, so that gas never limits a block.
 const GAS_LIMIT_STRESS: u64 = 1_000_000_000;
-/// Wei in 10,000 ETH.
+/// Initial balance of each funded account: 10,000 ETH, in wei.
 const BALANCE: u128 = 10_000 * 1_000_000_000_000_000_000;
 
 /// Writes the genesis files.
@@ -52,15 +52,15 @@ pub(crate) fn run(args: &GenesisArgs, format: Format) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Name and text of each genesis file.
+/// Returns the name and the text of each genesis file.
 pub(crate) fn files() -> [(&'static str, String); 3] {
     let dev = accounts::dev_accounts(accounts::DEV_ACCOUNT_COUNT);
     let stress = accounts::stress_accounts(accounts::STRESS_ACCOUNT_COUNT);
-    let everyone: Vec<_> = dev.iter().chain(&stress).cloned().collect();
+    let all_accounts: Vec<_> = dev.iter().chain(&stress).cloned().collect();
     [
         ("dev.json", genesis_text(GAS_LIMIT_DEV, 0, &dev)),
         ("devnet-3.json", genesis_text(GAS_LIMIT_DEV, 250, &dev)),
-        ("stress-10k.json", genesis_text(GAS_LIMIT_STRESS, 0, &everyone)),
+        ("stress-10k.json", genesis_text(GAS_LIMIT_STRESS, 0, &all_accounts)),
     ]
 }
 
@@ -85,7 +85,7 @@ fn genesis_text(gas_limit: u64, block_time_ms: u64, funded: &[PrivateKeySigner])
     let mut text = HEAD
         .replace("$GAS_LIMIT", &format!("{gas_limit:#x}"))
         .replace("$BLOCK_TIME_MS", &block_time_ms.to_string());
-    // One account a line: a diff names what changed.
+    // One account per line, so that a diff shows which accounts changed.
     for (index, (address, account)) in alloc.iter().enumerate() {
         let account = serde_json::to_string(account).expect("accounts print");
         let comma = if index + 1 < alloc.len() { "," } else { "" };
@@ -95,7 +95,8 @@ fn genesis_text(gas_limit: u64, block_time_ms: u64, funded: &[PrivateKeySigner])
     text
 }
 
-/// All but the accounts, as text, so that keys stay in the order in which people read them.
+/// The text of a genesis file up to its accounts. It is a template, so that the keys stay in a
+/// readable order.
 const HEAD: &str = r#"{
   "config": {
     "chainId": 1337,

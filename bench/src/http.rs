@@ -11,7 +11,7 @@ use tokio::{
 const ANSWER_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// Maximum size of a response's headers, in bytes.
 const HEAD_BYTES_MAX: usize = 64 * 1024;
-/// Bytes read at a time, at least.
+/// Minimum free buffer space for each read from the socket, in bytes.
 const READ_BYTES: usize = 16 * 1024;
 
 /// The JSON-RPC address of a node.
@@ -23,12 +23,12 @@ pub(crate) struct Endpoint {
 }
 
 impl Endpoint {
-    /// A port on loopback.
+    /// Returns the endpoint of a port on the loopback interface.
     pub(crate) fn local(port: u16) -> Self {
         Self { host: "127.0.0.1".into(), port, path: "/".into() }
     }
 
-    /// Host and port, to connect to.
+    /// Returns the host and port to connect to.
     pub(crate) fn address(&self) -> (&str, u16) {
         (self.host.as_str(), self.port)
     }
@@ -55,7 +55,7 @@ impl FromStr for Endpoint {
     }
 }
 
-/// One connection, kept alive. After an error it is of no further use.
+/// A keep-alive HTTP connection. It must not be used again after an error.
 #[derive(Debug)]
 pub(crate) struct Connection {
     stream: TcpStream,
@@ -163,20 +163,20 @@ impl Connection {
         }
     }
 
-    async fn read_chunks(&mut self, mut at: usize) -> io::Result<()> {
+    async fn read_chunks(&mut self, mut offset: usize) -> io::Result<()> {
         self.unchunked.clear();
         loop {
             let line_len = loop {
-                match self.input[at..].windows(2).position(|pair| pair == b"\r\n") {
+                match self.input[offset..].windows(2).position(|pair| pair == b"\r\n") {
                     Some(len) => break len,
                     None => self.read_more().await?,
                 }
             };
-            let len = chunk_len(&self.input[at..at + line_len])?;
+            let len = chunk_len(&self.input[offset..offset + line_len])?;
             if self.unchunked.len() + len > ANSWER_BYTES_MAX {
                 return Err(invalid("the HTTP response exceeds the size limit"));
             }
-            let start = at + line_len + 2;
+            let start = offset + line_len + 2;
             let end = start + len + 2;
             while self.input.len() < end {
                 self.read_more().await?;
@@ -185,7 +185,7 @@ impl Connection {
                 return Ok(());
             }
             self.unchunked.extend_from_slice(&self.input[start..start + len]);
-            at = end;
+            offset = end;
         }
     }
 
@@ -241,17 +241,18 @@ mod tests {
     use super::*;
     use tokio::net::TcpListener;
 
-    /// Serves one connection: an answer a request, then closes.
-    async fn posts_against(answers: &'static [&'static [u8]]) -> Vec<Result<String, String>> {
+    /// Posts one request for each scripted response on a single connection, and returns the
+    /// results.
+    async fn posts_against(responses: &'static [&'static [u8]]) -> Vec<Result<String, String>> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = Endpoint::local(listener.local_addr().unwrap().port());
         let server = async move {
             let (mut stream, _) = listener.accept().await.unwrap();
             let mut buffer = vec![0; 1024];
-            for answer in answers {
+            for response in responses {
                 assert!(stream.read(&mut buffer).await.unwrap() > 0);
-                // A few bytes at a time: an answer may be cut anywhere.
-                for part in answer.chunks(7) {
+                // A few bytes at a time: a response may be split anywhere.
+                for part in response.chunks(7) {
                     stream.write_all(part).await.unwrap();
                     stream.flush().await.unwrap();
                 }
@@ -260,7 +261,7 @@ mod tests {
         let client = async move {
             let mut connection = Connection::open(&endpoint).await.unwrap();
             let mut results = Vec::new();
-            for _ in answers {
+            for _ in responses {
                 let result = connection.post(b"{}").await;
                 results.push(match result {
                     Ok(body) => Ok(String::from_utf8(body.to_vec()).unwrap()),

@@ -50,7 +50,7 @@ pub(crate) struct ImportArgs {
     bin: Option<PathBuf>,
 }
 
-/// One chain.
+/// The import and serial execution rates measured on one chain.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Row {
@@ -61,7 +61,7 @@ struct Row {
     serial_mgas_per_second: f64,
     import_mgas_per_second: f64,
     import_transactions_per_second: f64,
-    /// The import's rate over the loop's.
+    /// The import's rate divided by the serial loop's.
     ratio: f64,
 }
 
@@ -107,7 +107,7 @@ struct ImportReport {
     seconds: f64,
 }
 
-/// Measures and prints.
+/// Runs the import benchmark and prints its report.
 pub(crate) fn run(args: &ImportArgs, format: Format) -> anyhow::Result<bool> {
     let binary = blockraft_binary(args.bin.as_deref())?;
     let dir = tempfile::tempdir()?;
@@ -154,13 +154,13 @@ fn measure(
     })
 }
 
-/// Seconds that the blocks take one after the other.
+/// Returns the seconds needed to execute the chain's blocks serially in memory.
 fn serial_loop(chain: &ChainFile) -> anyhow::Result<f64> {
     let mut state = MemoryState::default();
     state.apply(&chain.genesis.state());
     state.block_hashes.insert(0, chain.genesis.hash());
     let spec = &chain.genesis.spec;
-    let started = Instant::now();
+    let started_at = Instant::now();
     for block in &chain.blocks {
         let withdrawals = block.withdrawals.as_deref().map_or(&[][..], |list| list);
         let executed = execute_block(
@@ -174,10 +174,11 @@ fn serial_loop(chain: &ChainFile) -> anyhow::Result<f64> {
         state.apply(&executed.diff);
         state.block_hashes.insert(block.header.number, block.header.hash());
     }
-    Ok(started.elapsed().as_secs_f64())
+    Ok(started_at.elapsed().as_secs_f64())
 }
 
-/// Seconds that one import of the whole file into a new directory takes, the disk included.
+/// Returns the seconds needed to import the whole chain file into a new data directory, including
+/// disk writes.
 fn import_once(
     args: &ImportArgs,
     binary: &Path,

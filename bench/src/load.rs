@@ -1,5 +1,5 @@
-//! `blockraft-bench load`: transfers at a steady rate until it is stopped, for a page, a dashboard
-//! or a drill to show something.
+//! `blockraft-bench load`: sends transfers at a steady rate until it is stopped, so that the live
+//! page, a dashboard or a failure drill has activity to show.
 
 use crate::{
     accounts::{DEV_ACCOUNT_COUNT, senders},
@@ -24,11 +24,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Transactions are signed for this long at a time.
+/// Duration of the load for which transactions are signed at once.
 const ROUND: Duration = Duration::from_secs(10);
-/// Pause while no node answers.
+/// Delay before the next attempt when no node responds.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Receivers: few, so that the state does not grow.
+/// Number of receivers. It is small, so that the state does not grow.
 const RECEIVER_COUNT: u64 = 1_000;
 
 /// Sends transfers of the development accounts at a steady rate.
@@ -45,20 +45,21 @@ pub(crate) struct LoadArgs {
     seconds: Option<u64>,
 }
 
-/// Runs the command. False when a transaction was refused.
+/// Runs the command. Returns false if a transaction was refused.
 pub(crate) async fn run(args: &LoadArgs, format: Format) -> anyhow::Result<bool> {
     ensure!(args.tps > 0.0 && args.tps <= 100_000.0, "--tps must be above 0 and at most 100000");
     let signers = senders(DEV_ACCOUNT_COUNT);
     let mut node = AnyNode::new(&args.rpc_url);
-    let end = args.seconds.map(|seconds| Instant::now() + Duration::from_secs(seconds));
+    let deadline = args.seconds.map(|seconds| Instant::now() + Duration::from_secs(seconds));
     let mut is_clean = true;
     loop {
-        let left =
-            end.map_or(ROUND, |end| end.saturating_duration_since(Instant::now()).min(ROUND));
-        if left.is_zero() {
+        let round_duration = deadline.map_or(ROUND, |deadline| {
+            deadline.saturating_duration_since(Instant::now()).min(ROUND)
+        });
+        if round_duration.is_zero() {
             return Ok(is_clean);
         }
-        let count = (args.tps * left.as_secs_f64()).ceil() as u64;
+        let count = (args.tps * round_duration.as_secs_f64()).ceil() as u64;
         let txs = match sign(&mut node, &signers, count).await {
             Ok(txs) => txs,
             Err(error) => {

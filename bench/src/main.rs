@@ -1,4 +1,4 @@
-//! `blockraft-bench`: makes workloads, sends them, and measures what comes back.
+//! `blockraft-bench`: generates workloads, sends them to Ethereum nodes, and measures the results.
 
 #![expect(
     clippy::disallowed_methods,
@@ -47,7 +47,7 @@ use clap::{Parser, Subcommand};
 use output::Format;
 use std::process::ExitCode;
 
-/// The node's allocator: figures under another one could not be compared.
+/// The same allocator as the node's, so that measurements are comparable.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -177,7 +177,7 @@ fn run(cli: &Cli) -> anyhow::Result<bool> {
     }
 }
 
-/// Runs a future on one thread, so that the loader leaves the cores to the measured nodes.
+/// Runs a future on one thread, so that the load generator leaves the cores to the measured nodes.
 fn block_on<T>(future: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(future)
 }

@@ -4,7 +4,7 @@ use clap::ValueEnum;
 use serde::Serialize;
 use std::fmt::Display;
 
-/// The formats of `-o`.
+/// The output format that `-o` selects.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Format {
     /// Lines for people.
@@ -15,7 +15,7 @@ pub(crate) enum Format {
 }
 
 impl Format {
-    /// The result of a command.
+    /// Prints a command's result to standard output in this format.
     #[expect(clippy::print_stdout, reason = "the result of a command goes to standard output")]
     pub(crate) fn result<T: Serialize + Display>(self, value: &T) {
         match self {

@@ -1,9 +1,10 @@
 //! `blockraft-bench paper`: the experiments of the BlockRaFT paper on real processes, as a page
 //! with seven figures.
 //!
-//! `sweeps`, `crashes` and `merkle` run the experiments. A `session` holds the systems that are
-//! compared, a `system` times one block, and `reference` checks it. `comparison`, `figure`, `plot`
-//! and `page` hold and write the results.
+//! `parameter_sweeps`, `crash_experiment` and `merkle_experiment` run the experiments.
+//! `experiment_session` holds the systems that are compared, `system_under_test` times one block,
+//! and `serial_reference` verifies it. `summary_table`, `figure`, `svg_plot` and `results_page`
+//! hold and write the results. A *point* is one x value of a plot, measured in several repetitions.
 
 mod comparison;
 mod crashes;
@@ -44,25 +45,27 @@ use session::{Lab, Shape};
 use std::{collections::BTreeSet, fmt, fs, path::PathBuf, time::Instant};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Transactions of a block in the default run.
+/// Transactions per block in the default run.
 const TRANSACTIONS: u32 = 800;
-/// Transactions of a block in the paper.
+/// Transactions per block in the BlockRaFT paper's experiments.
 const TRANSACTIONS_FULL: u32 = 4_000;
-/// The paper's levels of conflict, in percent, and those of the default run.
+/// The paper's conflict levels, as the percentage of transaction pairs that conflict.
 const LEVELS_THOROUGH: &[u8] = &[0, 1, 2, 3, 4, 5, 20, 40, 60, 80, 100];
+/// The conflict levels of the default run, in percent.
 const LEVELS: &[u8] = &[0, 3, 20, 100];
-/// Holders that the lowest level of conflict needs.
+/// Maximum number of sending accounts (holders), which the lowest conflict level needs.
 const HOLDERS_MAX: usize = 4_000;
-/// Members of the cluster in the figures that do not vary them.
+/// Cluster size in the figures that do not vary it.
 const MEMBERS: u16 = 3;
-/// Quota periods that a serial block must span. A process runs at full speed within a period, so a
-/// quota hardly slows a short block.
+/// Minimum number of CPU quota periods that the serial execution of a block must span. A process
+/// runs at full speed within a period, so a quota hardly slows a short block.
 const PERIODS_MIN: u64 = 20;
 /// Low estimates of a serial node's CPU time for a call and for each of its hashes, in nanoseconds.
 /// They only size the blocks.
 const CALL_NS: u64 = 5_000;
 const HASH_NS: u64 = 350;
-/// Transactions up to which a block grows to span [`PERIODS_MIN`] periods.
+/// Maximum number of transactions to which a block is enlarged so that it spans [`PERIODS_MIN`]
+/// periods.
 const TRANSACTIONS_GROWN_MAX: usize = 16_000;
 
 /// Runs the experiments of the BlockRaFT paper and writes a page.
@@ -128,11 +131,11 @@ pub(crate) struct PaperArgs {
     port: u16,
 }
 
-/// The checked arguments of a run, with their defaults.
+/// The validated arguments of the `paper` command, with defaults filled in.
 #[derive(Debug)]
 struct Plan {
     figures: BTreeSet<Name>,
-    /// One for each panel of a sweep.
+    /// The workload variants; each gets one panel in a sweep's figure.
     variants: Vec<Variant>,
     /// Whether the figures of block size, threads and members have only the heaviest variant.
     is_abridged: bool,
@@ -142,7 +145,7 @@ struct Plan {
     /// Whether the user has chosen the number of transactions.
     is_size_fixed: bool,
     repeats: usize,
-    /// Ascending.
+    /// The cluster sizes to measure, in ascending order.
     members: Vec<u16>,
     operations: usize,
     /// Percent of a core that each process has in every figure but `threads`; absent without
@@ -154,16 +157,16 @@ struct Plan {
     port: u16,
 }
 
-/// The result of the command.
+/// The result of the `paper` command: its duration and the files that it wrote.
 #[derive(Debug, Serialize)]
 struct Written {
     seconds: u64,
     files: Vec<PathBuf>,
 }
 
-/// Runs the command. A point that differs from the serial executor is an error.
+/// Runs the command. Fails if any measured block differs from the serial executor's result.
 pub(crate) async fn run(args: &PaperArgs, format: Format) -> anyhow::Result<()> {
-    let start = Instant::now();
+    let started_at = Instant::now();
     let mut plan = Plan::new(args)?;
     let version = program_version(&plan.binary)?;
     let docs = args.docs.as_deref().map(Docs::open).transpose()?;
@@ -191,7 +194,7 @@ pub(crate) async fn run(args: &PaperArgs, format: Format) -> anyhow::Result<()> 
         hosts_version: hosts.map(|hosts| hosts.client_version),
         command: format!("blockraft-bench {}", arguments.join(" ")),
         repeats: plan.repeats,
-        seconds: start.elapsed().as_secs(),
+        seconds: started_at.elapsed().as_secs(),
         figures: figures?,
     };
     let mut files = data.write(&args.out)?;
@@ -200,7 +203,8 @@ pub(crate) async fn run(args: &PaperArgs, format: Format) -> anyhow::Result<()> 
     Ok(())
 }
 
-/// Measures the figures. However it ends, no process, control group or data directory remains.
+/// Measures the figures until they are complete, or SIGINT or SIGTERM arrives. In every case, all
+/// processes, control groups and data directories are removed.
 async fn measure_until_signal(
     args: &PaperArgs,
     plan: &mut Plan,
@@ -223,38 +227,42 @@ async fn measure_until_signal(
     plan.quota = groups.as_ref().map(|_| args.quota.unwrap_or_else(|| plan.equal_share()));
     let logs = args.out.join("logs");
     let progress = &Progress::start(point_costs(plan));
-    let mut lab =
+    let mut context =
         Lab { plan, progress, format, groups, hosts, dir: dir.path(), logs: &logs, started: 0 };
     // Dropping the measurement kills its processes.
     tokio::select! {
         biased;
         _ = interrupt.recv() => Err(anyhow!("interrupted")),
         _ = terminate.recv() => Err(anyhow!("interrupted")),
-        figures = measure(&mut lab) => figures,
+        figures = measure(&mut context) => figures,
     }
 }
 
-async fn measure(lab: &mut Lab<'_>) -> anyhow::Result<Vec<Figure>> {
+async fn measure(context: &mut Lab<'_>) -> anyhow::Result<Vec<Figure>> {
     let mut figures: Vec<Figure> = Vec::new();
-    let wanted = &lab.plan.figures;
-    for (index, name) in wanted.iter().enumerate() {
+    let selected = &context.plan.figures;
+    for (index, name) in selected.iter().enumerate() {
         if figures.iter().any(|figure| figure.name == *name) {
             continue;
         }
-        let left = lab.progress.time_left();
-        lab.format.note(format_args!("figure {} of {}: {name}; {left}", index + 1, wanted.len()));
+        let time_left = context.progress.time_left();
+        context.format.note(format_args!(
+            "figure {} of {}: {name}; {time_left}",
+            index + 1,
+            selected.len()
+        ));
         match name {
-            Name::Conflicts | Name::Stages => figures.extend(sweeps::conflicts(lab).await?),
-            Name::BlockSize => figures.push(sweeps::block_size(lab).await?),
-            Name::Threads => figures.push(sweeps::threads(lab).await?),
-            Name::Members => figures.push(sweeps::members(lab).await?),
-            Name::Crashes => figures.push(crashes::measure(lab).await?),
+            Name::Conflicts | Name::Stages => figures.extend(sweeps::conflicts(context).await?),
+            Name::BlockSize => figures.push(sweeps::block_size(context).await?),
+            Name::Threads => figures.push(sweeps::threads(context).await?),
+            Name::Members => figures.push(sweeps::members(context).await?),
+            Name::Crashes => figures.push(crashes::measure(context).await?),
             Name::Merkle => {
-                figures.push(merkle::measure(lab.plan, lab.progress, lab.format).await?)
+                figures.push(merkle::measure(context.plan, context.progress, context.format).await?)
             }
         }
     }
-    figures.retain(|figure| wanted.contains(&figure.name));
+    figures.retain(|figure| selected.contains(&figure.name));
     figures.sort_by_key(|figure| figure.name);
     Ok(figures)
 }
@@ -347,7 +355,7 @@ impl Plan {
         count.next_multiple_of(100).min(TRANSACTIONS_GROWN_MAX)
     }
 
-    /// Returns the variant of each panel of a figure.
+    /// Returns the workload variant of each panel of a figure.
     fn variants_of(&self, name: Name) -> Vec<Variant> {
         if self.is_abridged && !matches!(name, Name::Conflicts | Name::Stages) {
             vec![self.heaviest()]
@@ -356,7 +364,7 @@ impl Plan {
         }
     }
 
-    /// Returns the usual block of a variant.
+    /// Returns the default block size and conflict level for a workload variant.
     fn shape(&self, variant: Variant) -> Shape {
         let count = self.transactions.max(self.block_size_min(variant));
         Shape { variant, count, percent: DEFAULT_CONFLICT }
@@ -385,7 +393,8 @@ impl Plan {
         powers.take_while(|count| *count < self.cores).chain([self.cores]).collect()
     }
 
-    /// Returns the number of holders. Tiny runs have fewer, which shortens their setup.
+    /// Returns the number of sending accounts (holders). Tiny runs have fewer, which shortens their
+    /// setup.
     fn holders(&self) -> usize {
         (4 * self.transactions).clamp(HOLDERS_MAX / 10, HOLDERS_MAX)
     }

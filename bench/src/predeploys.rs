@@ -1,5 +1,5 @@
-//! Contracts that a genesis file carries because no transaction can, or should have to, create
-//! them.
+//! Contracts that are predeployed in the genesis files: system contracts, the CREATE2 deployer and
+//! Multicall3.
 
 use alloy_consensus::{Transaction, TxEnvelope, transaction::SignerRecoverable};
 use alloy_eips::{Decodable2718, eip2935, eip4788, eip7002, eip7251, eip8282};
@@ -10,9 +10,9 @@ use alloy_primitives::{Address, Bytes, U256, hex};
 /// address on any chain. Its sender has no known key. That proves the code: one changed byte gives
 /// another sender and so another address.
 struct KeylessDeployment {
-    /// The signed transaction, hex.
+    /// The signed transaction, hex-encoded.
     raw: &'static str,
-    /// Bytes of constructor before the code that it returns.
+    /// Length in bytes of the constructor that precedes the runtime code in the input.
     constructor_len: usize,
 }
 
@@ -21,12 +21,12 @@ const CREATE2_DEPLOYER: KeylessDeployment =
 const MULTICALL3: KeylessDeployment =
     KeylessDeployment { raw: include_str!("../assets/multicall3.tx"), constructor_len: 32 };
 
-/// Length of the EIP-7251 contract, bytes, as its deployment transaction returns it. alloy's
-/// constant has two zero bytes more at its end, which are on no chain.
+/// Length in bytes of the deployed EIP-7251 contract. alloy's constant has two additional trailing
+/// zero bytes, which no chain has.
 const EIP7251_CODE_LEN: usize = 0x19e;
 
 impl KeylessDeployment {
-    /// The address that the transaction creates and the code that it leaves there.
+    /// Returns the address and the runtime code of the deployed contract.
     fn contract(&self) -> (Address, Bytes) {
         let raw = hex::decode(self.raw.trim()).expect("the committed file is hex");
         let tx = TxEnvelope::decode_2718(&mut raw.as_slice()).expect("the committed file is a tx");
@@ -35,14 +35,15 @@ impl KeylessDeployment {
     }
 }
 
-/// Every predeployed contract. Nonce 1 is what creation leaves (EIP-161).
+/// Returns the genesis accounts of all predeployed contracts. Each has nonce 1, as after a contract
+/// creation (EIP-161).
 pub(crate) fn predeploys() -> Vec<(Address, GenesisAccount)> {
     let contracts = [
         (eip4788::BEACON_ROOTS_ADDRESS, eip4788::BEACON_ROOTS_CODE.clone()),
         (eip2935::HISTORY_STORAGE_ADDRESS, eip2935::HISTORY_STORAGE_CODE.clone()),
         // Queues start without storage, as in geth's development genesis. On mainnet slot 0 held
-        // 2^256 - 1 from deployment to the fork's first block, so that no request could queue
-        // before the fork: here the fork is at block 0 and the fee can be read from the start.
+        // 2^256 - 1 from deployment to the hardfork's first block, so that no request could queue
+        // before it. Here the hardfork is at block 0 and the fee can be read from the start.
         (
             eip7002::WITHDRAWAL_REQUEST_PREDEPLOY_ADDRESS,
             eip7002::WITHDRAWAL_REQUEST_PREDEPLOY_CODE.clone(),

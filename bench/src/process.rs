@@ -8,10 +8,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Maximum time for a program to exit after it is asked to.
+/// Timeout for a program to exit after SIGTERM.
 const END_WITHIN: Duration = Duration::from_secs(10);
 
-/// A running program. Killed when dropped: a bench leaves nothing behind.
+/// A child process with its log file. It is killed on drop, so that a benchmark leaves no process
+/// behind.
 #[derive(Debug)]
 pub(crate) struct Process {
     child: Child,
@@ -23,7 +24,7 @@ impl Process {
     pub(crate) fn start(command: &mut Command, log: &Path) -> anyhow::Result<Self> {
         let output = File::options().create(true).append(true).open(log);
         let output = output.with_context(|| format!("cannot open {}", log.display()))?;
-        // A pipe to its input that ends with this process: `--exit-with-parent` watches it.
+        // The stdin pipe closes when this process exits, which `--exit-with-parent` detects.
         command.stdin(Stdio::piped()).stdout(output.try_clone()?).stderr(output);
         let program = command.get_program().to_owned();
         let child = command.spawn().with_context(|| format!("cannot start {program:?}"))?;
@@ -40,7 +41,7 @@ impl Process {
         &self.log
     }
 
-    /// Fails if the program has ended.
+    /// Fails if the program has exited.
     pub(crate) fn ensure_running(&mut self) -> anyhow::Result<()> {
         match self.child.try_wait()? {
             Some(status) => bail!(
@@ -51,7 +52,7 @@ impl Process {
         }
     }
 
-    /// A signal by its name, without `SIG`.
+    /// Sends a signal to the process. `name` omits the `SIG` prefix.
     pub(crate) fn signal(&self, name: &str) -> anyhow::Result<()> {
         let pid = self.child.id().to_string();
         let sent = Command::new("kill").arg(format!("-{name}")).arg(&pid).status()?;
@@ -69,13 +70,13 @@ impl Process {
     /// Sends SIGTERM and waits for the process to exit. Sends SIGKILL after a timeout.
     pub(crate) fn terminate(mut self) -> anyhow::Result<()> {
         let pid = self.child.id().to_string();
-        let asked = Command::new("kill").arg(&pid).status()?;
-        ensure!(asked.success(), "cannot send SIGTERM to {pid}");
+        let status = Command::new("kill").arg(&pid).status()?;
+        ensure!(status.success(), "cannot send SIGTERM to {pid}");
         // Close stdin, so that a program that waits for end of input does not block on this
         // process.
         drop(self.child.stdin.take());
-        let until = Instant::now() + END_WITHIN;
-        while Instant::now() < until {
+        let deadline = Instant::now() + END_WITHIN;
+        while Instant::now() < deadline {
             if self.child.try_wait()?.is_some() {
                 return Ok(());
             }
@@ -87,26 +88,26 @@ impl Process {
         )
     }
 
-    /// Waits for the program to end, and returns whether its exit code is 0.
-    pub(crate) async fn wait(&mut self, within: Duration) -> anyhow::Result<bool> {
-        let until = Instant::now() + within;
+    /// Waits for the program to exit, and returns whether its exit code is 0.
+    pub(crate) async fn wait(&mut self, timeout: Duration) -> anyhow::Result<bool> {
+        let deadline = Instant::now() + timeout;
         loop {
             if let Some(status) = self.child.try_wait()? {
                 return Ok(status.success());
             }
             let log = self.log.display();
             ensure!(
-                Instant::now() < until,
-                "a child process did not finish within {within:?}; its log is {log}"
+                Instant::now() < deadline,
+                "a child process did not finish within {timeout:?}; its log is {log}"
             );
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 
-    /// Waits for the program to end, and fails unless its exit code is 0.
-    pub(crate) async fn succeed(mut self, within: Duration) -> anyhow::Result<()> {
+    /// Waits for the program to exit, and fails unless its exit code is 0.
+    pub(crate) async fn succeed(mut self, timeout: Duration) -> anyhow::Result<()> {
         ensure!(
-            self.wait(within).await?,
+            self.wait(timeout).await?,
             "a child process exited with a failure status; its log is {}",
             self.log.display()
         );
@@ -116,16 +117,16 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // Both fail when it is gone already.
+        // Errors are ignored, because the process may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// Returns the path of the `blockraft` program: `told` if given, otherwise the one next to this
-/// program. An unoptimised program is refused, unless `BLOCKRAFT_ALLOW_UNOPTIMISED` is set.
-pub(crate) fn blockraft_binary(told: Option<&Path>) -> anyhow::Result<PathBuf> {
-    let path = match told {
+/// Returns the path of the `blockraft` program: `explicit_path` if given, otherwise the one next to
+/// this program. An unoptimised program is refused, unless `BLOCKRAFT_ALLOW_UNOPTIMISED` is set.
+pub(crate) fn blockraft_binary(explicit_path: Option<&Path>) -> anyhow::Result<PathBuf> {
+    let path = match explicit_path {
         Some(path) => path.to_owned(),
         None => std::env::current_exe()?.with_file_name("blockraft"),
     };
@@ -163,7 +164,7 @@ pub(crate) fn program_version(program: &Path) -> anyhow::Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
-/// A new folder for data and logs, beneath the system's temporary folder.
+/// Creates a directory for data and logs in the system's temporary directory.
 pub(crate) fn scratch_dir(purpose: &str) -> anyhow::Result<PathBuf> {
     let name = format!("blockraft-{purpose}-{}", std::process::id());
     let dir = std::env::temp_dir().join(name);

@@ -24,12 +24,13 @@ use rows::{RARE, SPAN, UNUSED};
 use serde_json::json;
 use std::path::PathBuf;
 
-/// The name of anvil's column.
+/// The name of anvil's column in the report.
 const ANVIL: &str = "anvil";
-/// The largest blocks whose receipts and notifications anvil produces in seconds. Its time for them
-/// is quadratic.
+/// Maximum number of transactions per block at which anvil produces receipts and notifications
+/// within seconds. Its time for them is quadratic.
 const ANVIL_SIZE_MAX: usize = 500;
-/// The blocks that are mined for each of the three rows of subscribers, and without subscribers.
+/// Number of blocks that are mined for each of the three kinds of subscription, and for the
+/// baseline without subscribers.
 const SUBSCRIBED_BLOCK_COUNT: usize = 3;
 
 /// `blockraft-bench reads`
@@ -123,10 +124,10 @@ async fn measure(
     let blocks = node.mine_all(batches.by_ref().take(block_count(size))).await?;
     let name = node.name;
     let is_slow = node.name == ANVIL && size > ANVIL_SIZE_MAX;
-    let of_state = rows::of_state(&mut node.client, node.user, &blocks).await?;
-    let of_blocks = rows::of_blocks(node.user, &blocks);
+    let state_cases = rows::of_state(&mut node.client, node.user, &blocks).await?;
+    let block_cases = rows::of_blocks(node.user, &blocks);
     node.wait_for_disk().await?;
-    for row in of_state.iter().chain(&of_blocks) {
+    for row in state_cases.iter().chain(&block_cases) {
         if !(is_slow && row.method == "eth_getBlockReceipts") {
             report.add(row.label, name, size, node.cost_ms(row).await?);
         }
@@ -140,14 +141,14 @@ async fn measure(
             node.pending_cost_ms(pooled).await?,
         );
         let mut next = || batches.by_ref().take(SUBSCRIBED_BLOCK_COUNT).collect::<Vec<_>>();
-        let alone = node.block_cost_ms(&next(), &[], 0, false).await?;
+        let unsubscribed_cpu_ms = node.block_cost_ms(&next(), &[], 0, false).await?;
         for (kind, params, is_notified) in [
             ("newHeads", vec![json!("newHeads")], true),
             ("logs", vec![json!("logs"), json!({"address": RARE})], true),
             ("other logs", vec![json!("logs"), json!({"address": UNUSED})], false),
         ] {
-            let cost =
-                node.block_cost_ms(&next(), &params, subscribers, is_notified).await? - alone;
+            let cost = node.block_cost_ms(&next(), &params, subscribers, is_notified).await?
+                - unsubscribed_cpu_ms;
             report.add(
                 &format!("{subscribers} subscribers of {kind}, a block"),
                 name,
@@ -159,7 +160,7 @@ async fn measure(
     // anvil keeps all blocks in memory.
     if name != ANVIL {
         node.seal().await?;
-        for row in &of_blocks {
+        for row in &block_cases {
             report.add(row.label, &format!("{name}, sealed"), size, node.cost_ms(row).await?);
         }
     }

@@ -1,5 +1,5 @@
-//! `blockraft-bench report`: BlockRaFT beside anvil, Hardhat's node and a plain loop over revm, as
-//! a page with plots and the raw data behind them.
+//! `blockraft-bench report`: compares BlockRaFT with anvil, Hardhat's node and a plain loop over
+//! revm, and writes an HTML page with plots and their raw data.
 
 pub(crate) mod page;
 
@@ -34,7 +34,7 @@ pub(crate) struct ReportArgs {
     peers: PeerArgs,
 }
 
-/// Everything that the page shows.
+/// The measurements that the HTML comparison page shows, as written to `data.json`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Data {
@@ -58,7 +58,7 @@ impl fmt::Display for ReportFiles {
     }
 }
 
-/// Runs the command. False when a run lost a transaction.
+/// Runs the command. Returns `false` if a run lost a transaction.
 pub(crate) async fn run(args: &ReportArgs, format: Format) -> anyhow::Result<bool> {
     let page = args.out.join("index.html");
     let data = args.out.join("data.json");
@@ -78,7 +78,7 @@ pub(crate) async fn run(args: &ReportArgs, format: Format) -> anyhow::Result<boo
     Ok(measured.nodes.is_clean())
 }
 
-/// Signed files of transfers and of token transfers.
+/// Writes one workload file of ether transfers and one of token transfers, and returns their paths.
 fn workloads(args: &ReportArgs, dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let kinds = [(Kind::Transfer, "transfers"), (Kind::Erc20, "token transfers")];
     let write = |(workload, name): (Kind, &str)| {
@@ -89,7 +89,7 @@ fn workloads(args: &ReportArgs, dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
     kinds.into_iter().map(write).collect()
 }
 
-/// The processor, its cores, and the memory.
+/// Describes this machine's processor model, core count and memory.
 pub(crate) fn machine() -> String {
     let text = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let model = text.lines().find(|line| line.starts_with("model name"));

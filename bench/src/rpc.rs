@@ -1,4 +1,5 @@
-//! JSON-RPC calls beside the load: status, heights, receipts.
+//! A JSON-RPC client for the requests that are not part of a load, such as status, heights and
+//! receipts.
 
 use crate::http::{Connection, Endpoint};
 use anyhow::{Context, anyhow, ensure};
@@ -21,13 +22,13 @@ const RECEIPTS_TIMEOUT: Duration = Duration::from_secs(180);
 /// A JSON-RPC response with an unparsed result.
 #[derive(Debug, Deserialize)]
 pub(crate) struct Answer<'a> {
-    /// Null when the node could not read the request.
+    /// The request id; `None` if the node could not parse the request.
     #[serde(default)]
     pub(crate) id: Option<u64>,
-    /// Present on success.
+    /// The unparsed result of a successful call.
     #[serde(borrow, default)]
     pub(crate) result: Option<&'a RawValue>,
-    /// Present on failure.
+    /// The error of a failed call.
     #[serde(default)]
     pub(crate) error: Option<RpcError>,
 }
@@ -41,7 +42,7 @@ pub(crate) fn parse_answers(body: &[u8]) -> serde_json::Result<Vec<Answer<'_>>> 
     }
 }
 
-/// A caller of one node that connects again when it has to.
+/// A JSON-RPC client for one node, which reconnects when necessary.
 #[derive(Debug)]
 pub(crate) struct Client {
     endpoint: Endpoint,
@@ -50,7 +51,7 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// A caller; connects with the first call.
+    /// Creates a client, which connects on its first call.
     pub(crate) fn new(endpoint: Endpoint) -> Self {
         Self { endpoint, header: "", connection: None }
     }
@@ -61,12 +62,12 @@ impl Client {
         self
     }
 
-    /// The node that is called.
+    /// Returns the endpoint of the node.
     pub(crate) fn endpoint(&self) -> &Endpoint {
         &self.endpoint
     }
 
-    /// One call.
+    /// Calls a method and deserializes its result.
     pub(crate) async fn call<T: DeserializeOwned>(
         &mut self,
         method: &str,
@@ -77,7 +78,7 @@ impl Client {
     }
 
     /// Calls one method with many parameter lists in one request; results are in the order of
-    /// `params`. Errors when any of the calls does.
+    /// `params`. Fails if any of the calls fails.
     pub(crate) async fn batch<T: DeserializeOwned>(
         &mut self,
         method: &str,
@@ -111,21 +112,21 @@ impl Client {
             1 => calls.map(|call| call.to_string()).collect(),
             _ => Value::from_iter(calls).to_string(),
         };
-        let place = format!("{method} at {}", self.endpoint);
+        let call_description = format!("{method} at {}", self.endpoint);
         let mut connection = match self.connection.take() {
             Some(connection) => connection,
             None => Connection::open_with(&self.endpoint, self.header)
                 .await
-                .with_context(|| place.clone())?,
+                .with_context(|| call_description.clone())?,
         };
         let timeout =
             if method == "eth_getBlockReceipts" { RECEIPTS_TIMEOUT } else { REQUEST_TIMEOUT };
-        let answer = tokio::time::timeout(timeout, connection.post(body.as_bytes()))
+        let response = tokio::time::timeout(timeout, connection.post(body.as_bytes()))
             .await
             .map_err(|_| anyhow!("the RPC request received no response within {timeout:?}"))
-            .and_then(|answer| answer.map_err(Into::into))
-            .with_context(|| place.clone())?;
-        let results = parse(answer, count).with_context(|| place.clone());
+            .and_then(|response| response.map_err(Into::into))
+            .with_context(|| call_description.clone())?;
+        let results = parse(response, count).with_context(|| call_description.clone());
         if !connection.is_closing() {
             self.connection = Some(connection);
         }
@@ -135,13 +136,13 @@ impl Client {
 
 fn parse_results<T: DeserializeOwned>(body: &[u8], count: usize) -> anyhow::Result<Vec<T>> {
     let mut results: Vec<Option<T>> = (0..count).map(|_| None).collect();
-    for answer in parse_answers(body)? {
-        if let Some(error) = answer.error {
+    for response in parse_answers(body)? {
+        if let Some(error) = response.error {
             return Err(error.into());
         }
-        let id = answer.id.context("a JSON-RPC response has no id")? as usize;
+        let id = response.id.context("a JSON-RPC response has no id")? as usize;
         ensure!(id < count, "a JSON-RPC response has an unknown id: {id}");
-        let result = answer.result.map_or("null", RawValue::get);
+        let result = response.result.map_or("null", RawValue::get);
         results[id] = Some(serde_json::from_str(result)?);
     }
     let missing = || "the batch response is missing the result of a call";
@@ -149,18 +150,18 @@ fn parse_results<T: DeserializeOwned>(body: &[u8], count: usize) -> anyhow::Resu
 }
 
 fn parse_outcomes(body: &[u8], count: usize) -> anyhow::Result<Vec<Result<Value, RpcError>>> {
-    let mut answers = parse_answers(body)?;
-    answers.sort_by_key(|answer| answer.id);
-    let ids = answers.iter().map(|answer| answer.id);
+    let mut responses = parse_answers(body)?;
+    responses.sort_by_key(|response| response.id);
+    let ids = responses.iter().map(|response| response.id);
     ensure!(
         ids.eq((0..count as u64).map(Some)),
         "the JSON-RPC responses do not match the requests in the batch"
     );
-    let outcome = |answer: Answer<'_>| match answer.error {
+    let outcome = |response: Answer<'_>| match response.error {
         Some(error) => Ok(Err(error)),
-        None => Ok(Ok(serde_json::from_str(answer.result.map_or("null", RawValue::get))?)),
+        None => Ok(Ok(serde_json::from_str(response.result.map_or("null", RawValue::get))?)),
     };
-    answers.into_iter().map(outcome).collect()
+    responses.into_iter().map(outcome).collect()
 }
 
 #[cfg(test)]

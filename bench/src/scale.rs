@@ -71,12 +71,13 @@ pub(crate) struct ScaleArgs {
     quotas: QuotaArgs,
 }
 
-/// One measurement: a workload, a number of nodes, and each node's share of a core.
+/// The configuration of one scaling run: a workload, a number of nodes, and each node's share of a
+/// core.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Setup {
     kind: WorkloadKind,
     nodes: u16,
-    /// Percent of a core a node; 0 is no quota.
+    /// CPU quota of each node, in percent of a core; 0 means no quota.
     quota: u64,
     /// Whether the cluster runs with `--distribution off`.
     is_sharing_off: bool,
@@ -88,7 +89,8 @@ impl ScaleArgs {
     }
 }
 
-/// Runs the command. Returns false if a replay or a node differed, or a transaction was lost.
+/// Runs the command. Fails or returns `false` if the nodes' chains differ from each other or from
+/// serial re-execution, or if a transaction was lost.
 pub(crate) async fn run(args: &ScaleArgs, format: Format) -> anyhow::Result<bool> {
     ensure!(
         args.repeats > 0 && !args.nodes.is_empty(),
@@ -103,8 +105,8 @@ async fn measure(args: &ScaleArgs, scenario: &Scenario) -> anyhow::Result<Scale>
     let setups = setups(args);
     let mut runs = Vec::new();
     for repetition in 1..=args.repeats {
-        for setup in &setups {
-            let run = bench.run_setup(setup).await.with_context(|| format!("{setup:?}"))?;
+        for config in &setups {
+            let run = bench.run_setup(config).await.with_context(|| format!("{config:?}"))?;
             scenario.format.note(format_args!("repetition {repetition}: {run}"));
             runs.push(run);
         }
@@ -112,8 +114,8 @@ async fn measure(args: &ScaleArgs, scenario: &Scenario) -> anyhow::Result<Scale>
     Ok(Scale::of(runs, bench.calibration))
 }
 
-/// Returns the setups: each cluster size with a per-node quota, the same without sharing, and then
-/// a single node with a whole cluster's quota.
+/// Returns the configurations to run: each cluster size with a per-node quota, the same without
+/// sharing, and then a single node with a whole cluster's quota.
 fn setups(args: &ScaleArgs) -> Vec<Setup> {
     let mut setups = Vec::new();
     for kind in args.kinds() {
@@ -121,7 +123,7 @@ fn setups(args: &ScaleArgs) -> Vec<Setup> {
         setups.extend(args.nodes.iter().map(size));
         if matches!(kind, WorkloadKind::Real(_)) && !args.quotas.sets_distribution() {
             let clusters = args.nodes.iter().filter(|nodes| **nodes > 1).map(size);
-            setups.extend(clusters.map(|setup| Setup { is_sharing_off: true, ..setup }));
+            setups.extend(clusters.map(|config| Setup { is_sharing_off: true, ..config }));
         }
         if !args.no_whole && args.quota > 0 {
             let whole = |nodes: &u16| Setup { quota: args.quota * u64::from(*nodes), ..size(&1) };
@@ -138,7 +140,7 @@ struct Bench<'a> {
     quotas: Option<Quotas>,
     workloads: Vec<(WorkloadKind, GeneratedTraffic)>,
     calibration: Calibration,
-    /// Number of the present run.
+    /// Sequence number of the current run.
     run: u32,
 }
 
@@ -153,33 +155,40 @@ impl<'a> Bench<'a> {
         Ok(Self { args, scenario, quotas, workloads, calibration, run: 0 })
     }
 
-    /// Sends one workload to a new cluster and checks everything.
-    async fn run_setup(&mut self, setup: &Setup) -> anyhow::Result<Run> {
+    /// Sends one workload to a new cluster, and verifies the resulting chain.
+    async fn run_setup(&mut self, config: &Setup) -> anyhow::Result<Run> {
         self.calibration.add(hashes_per_ms());
         self.run += 1;
         let dir = self.scenario.dir.join(format!("run{}", self.run));
         std::fs::create_dir(&dir)?;
-        let size = (setup.nodes, setup.quota.div_ceil(100).max(1));
-        let traffic = self.workloads.iter().find(|(kind, _)| *kind == setup.kind);
+        let cores = config.quota.div_ceil(100).max(1);
+        let traffic = self.workloads.iter().find(|(kind, _)| *kind == config.kind);
         let (_, traffic) =
             traffic.context("no signed transactions were prepared for this workload")?;
-        let args = if setup.is_sharing_off {
+        let args = if config.is_sharing_off {
             &self.args.quotas.without_sharing()
         } else {
             &self.args.quotas
         };
         let quotas = self.quotas.as_mut();
-        let mut nodes =
-            TestCluster::start_with(args, quotas, dir.clone(), size, &traffic.contracts).await?;
-        let run = self.load(setup, &traffic.workload, &mut nodes).await?;
-        nodes.stop_and_replay(u64::from(setup.nodes), self.quotas.as_mut())?;
+        let mut nodes = TestCluster::start_with(
+            args,
+            quotas,
+            dir.clone(),
+            config.nodes,
+            cores,
+            &traffic.contracts,
+        )
+        .await?;
+        let run = self.load(config, &traffic.workload, &mut nodes).await?;
+        nodes.stop_and_replay(u64::from(config.nodes), self.quotas.as_mut())?;
         std::fs::remove_dir_all(&dir)?;
         Ok(run)
     }
 
     async fn load(
         &self,
-        setup: &Setup,
+        config: &Setup,
         workload: &Workload,
         nodes: &mut TestCluster,
     ) -> anyhow::Result<Run> {
@@ -195,23 +204,23 @@ impl<'a> Bench<'a> {
             sample: None,
             poll_ms: 50,
         };
-        // The setup runs without quotas, and is in no figure.
+        // The setup transactions run without quotas, and are not measured.
         let Workload { setup: deployment, measured } = workload.clone();
         drive(Workload { setup: deployment, measured: Vec::new() }, gateways, &options, &[])
             .await?;
         let head_before = cluster.highest_head().await;
         check_agreement(cluster, head_before).await?;
-        let before = self.read_counts(setup, &endpoints, leader).await?;
-        nodes.limit(Some(setup.quota))?;
+        let before = self.read_counts(config, &endpoints, leader).await?;
+        nodes.limit(Some(config.quota))?;
         if let Some(quotas) = &self.quotas {
             quotas.begin_load()?;
         }
         let measured = Workload { setup: Vec::new(), measured };
-        let driven = drive(measured, gateways, &options, &nodes.cluster.pids()).await;
+        let send_result = drive(measured, gateways, &options, &nodes.cluster.pids()).await;
         nodes.limit(None)?;
         let throttled = nodes.groups.iter().map(Group::throttled).collect::<Result<Vec<_>, _>>()?;
         let loader_throttled = self.quotas.as_ref().map_or(Ok(0), Quotas::end_load)?;
-        let sent = driven?;
+        let sent = send_result?;
         let cluster = &mut nodes.cluster;
         let (leader_after, _) = cluster.wait_for_leader(SETTLED_WITHIN).await?;
         if leader_after != leader {
@@ -220,13 +229,13 @@ impl<'a> Bench<'a> {
         }
         let head = cluster.highest_head().await;
         check_agreement(cluster, head).await?;
-        let counts = self.read_counts(setup, &endpoints, leader).await?;
+        let counts = self.read_counts(config, &endpoints, leader).await?;
         let raw = workload.measured.iter().map(|tx| (tx.raw.len() as u64 - 2) / 2);
         Ok(Run {
-            workload: setup.kind.to_string(),
-            nodes: setup.nodes,
-            quota: setup.quota,
-            is_sharing_off: setup.is_sharing_off,
+            workload: config.kind.to_string(),
+            nodes: config.nodes,
+            quota: config.quota,
+            is_sharing_off: config.is_sharing_off,
             leader,
             rate: sent.included_per_s,
             cpu_us: sent.cpu.iter().map(|cpu| cpu.ms_per_tx * 1e3).collect(),
@@ -245,7 +254,7 @@ impl<'a> Bench<'a> {
 
     async fn read_counts(
         &self,
-        setup: &Setup,
+        config: &Setup,
         endpoints: &[Endpoint],
         leader: u64,
     ) -> anyhow::Result<Counts> {
@@ -254,7 +263,7 @@ impl<'a> Bench<'a> {
             let metrics = metrics::read(endpoint).await?;
             if let Some(dir) = &self.args.keep_metrics {
                 std::fs::create_dir_all(dir)?;
-                let name = format!("run{}-{}-node{id}.txt", self.run, setup.kind);
+                let name = format!("run{}-{}-node{id}.txt", self.run, config.kind);
                 std::fs::write(dir.join(name), metrics.text())?;
             }
             counts.wire_bytes += metrics.sum("blockraft_network_sent_bytes_total");
@@ -267,18 +276,19 @@ impl<'a> Bench<'a> {
     }
 }
 
-/// Sums of the nodes' metrics.
+/// Counters from the nodes' metrics, summed over the cluster.
 #[derive(Default)]
 struct Counts {
-    /// The leader's log.
+    /// Bytes written to the leader's Raft log.
     log_bytes: u64,
-    /// Between all nodes.
+    /// Bytes that all nodes sent to each other.
     wire_bytes: u64,
-    /// Transactions whose outcome from a follower the leader kept.
+    /// Number of transactions that a follower executed and whose outcome the leader kept.
     shared: u64,
 }
 
-/// The present speed of a core, in CPU time: pauses by this process's own quota do not count.
+/// Measures the current speed of a core in hashes per millisecond. It uses CPU time, so throttling
+/// by this process's quota does not count.
 fn hashes_per_ms() -> f64 {
     let start = seconds(ClockId::CLOCK_THREAD_CPUTIME_ID);
     let mut hash = keccak256([]);
@@ -286,8 +296,8 @@ fn hashes_per_ms() -> f64 {
         hash = keccak256(hash);
     }
     std::hint::black_box(hash);
-    let took = seconds(ClockId::CLOCK_THREAD_CPUTIME_ID) - start;
-    f64::from(CALIBRATION_HASHES) / (took * 1e3)
+    let elapsed = seconds(ClockId::CLOCK_THREAD_CPUTIME_ID) - start;
+    f64::from(CALIBRATION_HASHES) / (elapsed * 1e3)
 }
 
 #[cfg(test)]
@@ -308,23 +318,23 @@ mod tests {
             let line =
                 ["scale", "--nodes", "1,3", "--workloads", "real,heavy", "--setting", setting];
             let all = setups(&Line::parse_from(line).args);
-            let off: Vec<_> = all.iter().filter(|setup| setup.is_sharing_off).collect();
+            let off: Vec<_> = all.iter().filter(|config| config.is_sharing_off).collect();
             assert_eq!((all.len(), off.len()), (3 * 8 + off_count, off_count));
-            assert!(off.iter().all(|setup| setup.nodes == 3));
+            assert!(off.iter().all(|config| config.nodes == 3));
         }
     }
 
     #[test]
     fn each_cluster_size_gets_a_single_node_baseline_with_equal_cpu_quota() {
         let Line { args } = Line::parse_from(["scale", "--nodes", "1,3", "--workloads", "erc20"]);
-        let setup = |nodes, quota| Setup {
+        let config = |nodes, quota| Setup {
             kind: WorkloadKind::Synthetic(Kind::Erc20),
             nodes,
             quota,
             is_sharing_off: false,
         };
-        assert_eq!(setups(&args), [setup(1, 20), setup(3, 20), setup(1, 60)]);
+        assert_eq!(setups(&args), [config(1, 20), config(3, 20), config(1, 60)]);
         let without = ScaleArgs { quota: 0, ..args };
-        assert_eq!(setups(&without), [setup(1, 0), setup(3, 0)]);
+        assert_eq!(setups(&without), [config(1, 0), config(3, 0)]);
     }
 }

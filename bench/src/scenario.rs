@@ -1,5 +1,5 @@
-//! The skeleton of the measurements on a cluster (`scale`, `straggler`, `failover`, `chaos`): start
-//! nodes, load and disturb them, check that all hold the same chain, report.
+//! Shared code of the benchmarks that run on a cluster (`scale`, `straggler`, `failover`, `chaos`):
+//! start nodes, load and disturb them, check that all hold the same chain, report.
 
 pub(crate) mod cgroup;
 pub(crate) mod load;
@@ -75,18 +75,18 @@ impl QuotaArgs {
     }
 }
 
-/// The result of a scenario.
+/// The report of a benchmark scenario, which either passes or fails.
 pub(crate) trait ScenarioReport: Serialize + fmt::Display {
-    /// Whether nothing was lost and every limit was kept.
+    /// Returns whether nothing was lost and every limit was met.
     fn is_passed(&self) -> bool;
 }
 
-/// Folder and report of one scenario.
+/// Runs a benchmark scenario in a working directory, and outputs its report.
 #[derive(Debug)]
 pub(crate) struct Scenario {
-    /// Data and logs of all nodes.
+    /// Directory for the data and logs of all nodes.
     pub(crate) dir: PathBuf,
-    /// The folder is removed after success.
+    /// Whether the directory is removed after success.
     pub(crate) is_temporary: bool,
     /// File for the report as JSON.
     pub(crate) report: Option<PathBuf>,
@@ -107,8 +107,8 @@ impl Scenario {
         Ok(Self { dir, is_temporary: true, report: args.report.clone(), format })
     }
 
-    /// Runs the measurement and prints its report. Returns whether it is passed. Data stay after a
-    /// failure, to be looked at.
+    /// Runs the measurement and prints its report. Returns whether it passed. After a failure, the
+    /// data remains for inspection.
     pub(crate) async fn run<R: ScenarioReport>(
         &self,
         measurement: impl Future<Output = anyhow::Result<R>>,
@@ -156,12 +156,13 @@ impl Quotas {
         Ok(Self { groups, loader })
     }
 
-    /// Moves this process into the loader's group.
+    /// Moves this process into the load generator's control group.
     pub(crate) fn begin_load(&self) -> anyhow::Result<()> {
         self.groups.enter(&self.loader)
     }
 
-    /// Moves this process back. Returns how many periods the loader was throttled in.
+    /// Moves this process back to its original control group. Returns the number of periods in
+    /// which the load generator was throttled.
     pub(crate) fn end_load(&self) -> anyhow::Result<u64> {
         self.groups.leave()?;
         self.loader.throttled()
@@ -172,31 +173,33 @@ impl Quotas {
 #[derive(Debug)]
 pub(crate) struct TestCluster {
     pub(crate) cluster: Cluster,
-    /// One for each node, by id; empty without quotas.
+    /// The control group of each node, in the order of node ids; empty without quotas.
     pub(crate) groups: Vec<Group>,
     dir: PathBuf,
 }
 
 impl TestCluster {
-    /// Starts `count` nodes with their data in `dir`. Each makes threads for `cores` cores.
+    /// Starts `count` nodes with their data in `dir`. Each sizes its thread pools for `cores`
+    /// cores.
     pub(crate) async fn start(
         args: &QuotaArgs,
         quotas: Option<&mut Quotas>,
         dir: PathBuf,
-        size: (u16, u64),
+        count: u16,
+        cores: u64,
     ) -> anyhow::Result<Self> {
-        Self::start_with(args, quotas, dir, size, &BTreeMap::new()).await
+        Self::start_with(args, quotas, dir, count, cores, &BTreeMap::new()).await
     }
 
-    /// Like [`Self::start`], with further accounts in the genesis.
+    /// Starts the nodes as [`Self::start`] does, with `contracts` added to the genesis.
     pub(crate) async fn start_with(
         args: &QuotaArgs,
         quotas: Option<&mut Quotas>,
         dir: PathBuf,
-        size: (u16, u64),
+        count: u16,
+        cores: u64,
         contracts: &BTreeMap<Address, GenesisAccount>,
     ) -> anyhow::Result<Self> {
-        let (count, cores) = size;
         let groups: Vec<Group> = match quotas {
             Some(quotas) => (1..=count)
                 .map(|node| quotas.groups.make(&format!("node{node}")))
@@ -206,11 +209,11 @@ impl TestCluster {
         // A node makes as many threads as it has cores when it starts.
         groups.iter().try_for_each(|group| group.limit(Some(100 * cores)))?;
         let genesis = dir.join("genesis.json");
-        let mut rules = without_blobs(include_str!("../../genesis/stress-10k.json"));
+        let mut genesis_json = without_blobs(include_str!("../../genesis/stress-10k.json"));
         for (address, account) in contracts {
-            rules["alloc"][format!("{address:#x}")] = serde_json::to_value(account)?;
+            genesis_json["alloc"][format!("{address:#x}")] = serde_json::to_value(account)?;
         }
-        fs::write(&genesis, rules.to_string())?;
+        fs::write(&genesis, genesis_json.to_string())?;
         let mut settings = format!("{SETTINGS}block-time = {:?}\n", args.block_time);
         args.setting.iter().for_each(|line| settings.extend([line.as_str(), "\n"]));
         let cluster = Cluster::start(&ClusterPlan {
@@ -233,7 +236,7 @@ impl TestCluster {
         self.groups.iter().try_for_each(|group| group.limit(percent))
     }
 
-    /// Stops all nodes and executes one node's chain again serially.
+    /// Stops all nodes and verifies one node's chain by serial re-execution.
     pub(crate) fn stop_and_replay(
         self,
         node: u64,

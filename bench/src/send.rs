@@ -25,7 +25,7 @@ use std::{
 use tokio::{sync::watch as watch_channel, task::JoinSet};
 use watch::{AnyNode, ReceiptSummary, Receipts, SeenBlock, inclusion_latencies, watch_blocks};
 
-/// Refusals that a report quotes.
+/// Maximum number of error messages of refused transactions that a report includes.
 const REFUSALS_QUOTED: usize = 5;
 
 /// Sends a workload, waits for every receipt, and prints what it took.
@@ -71,7 +71,7 @@ pub(crate) struct SendOptions {
     pub(crate) poll_ms: u64,
 }
 
-/// Runs the command. False when a transaction was lost or failed.
+/// Runs the command. Returns `false` if a transaction was lost or failed.
 pub(crate) async fn run(args: &SendArgs, format: Format) -> anyhow::Result<bool> {
     let workload = Workload::read(&args.file)?;
     let report = drive(workload, &args.rpc_url, &args.options, &args.pid).await?;
@@ -126,7 +126,7 @@ async fn check_nonces(node: &mut AnyNode, workload: &Workload) -> anyhow::Result
     Ok(())
 }
 
-/// Everything that one phase left behind.
+/// The raw data from sending one phase of a workload: submissions, observed blocks and receipts.
 struct Run {
     load: Arc<Load>,
     lanes: SenderReport,
@@ -157,16 +157,17 @@ async fn run_phase(
         deadline: start + Duration::from_secs(options.timeout),
         stop: AtomicBool::new(false),
     });
-    let (expected, expecting) = watch_channel::channel(None);
-    let poll = Duration::from_millis(options.poll_ms);
+    let (expected, expected_receiver) = watch_channel::channel(None);
+    let poll_interval = Duration::from_millis(options.poll_ms);
     let mut watcher = JoinSet::new();
-    watcher.spawn(watch_blocks(Arc::clone(&load), before, poll, expecting));
-    let lanes = run_lanes(&load, options.connections).await;
-    expected.send_replace(Some(expected_hashes(&load, &lanes.sent).len() as u64));
+    watcher.spawn(watch_blocks(Arc::clone(&load), before, poll_interval, expected_receiver));
+    let submissions = run_lanes(&load, options.connections).await;
+    expected.send_replace(Some(expected_hashes(&load, &submissions.sent).len() as u64));
     let seen = watcher.join_next().await.expect("one task was spawned")?;
     let cpu_after = cpu_readings(&cpu_pids)?;
-    let receipts = wait_for_receipts(&mut node, &load, &lanes.sent, before, options.sample).await?;
-    let mut report = summarize(&Run { load, lanes, seen, receipts });
+    let receipts =
+        wait_for_receipts(&mut node, &load, &submissions.sent, before, options.sample).await?;
+    let mut report = summarize(&Run { load, lanes: submissions, seen, receipts });
     report.cpu = cpu_pids
         .iter()
         .zip(cpu_before.iter().zip(cpu_after))
@@ -183,7 +184,7 @@ fn cpu_readings(pids: &[u32]) -> anyhow::Result<Vec<u64>> {
     pids.iter().map(|pid| process_cpu_ms(*pid)).collect()
 }
 
-/// Runs all lanes to completion and merges their reports.
+/// Sends a load with one worker per connection, and merges the workers' records.
 pub(crate) async fn run_lanes(load: &Arc<Load>, connections: usize) -> SenderReport {
     let mut tasks = JoinSet::new();
     for (number, queue) in split(&load.txs, connections).into_iter().enumerate() {
@@ -199,8 +200,8 @@ pub(crate) async fn run_lanes(load: &Arc<Load>, connections: usize) -> SenderRep
     all
 }
 
-/// The transactions that must have a receipt: those that a node acknowledged, or already knew at a
-/// repetition.
+/// Returns the hashes of the transactions that must have a receipt: those that a node acknowledged,
+/// or already knew on a retry.
 pub(crate) fn expected_hashes(
     load: &Load,
     sent: &[SentTransaction],
@@ -243,8 +244,8 @@ async fn wait_for_receipts(
 }
 
 fn summarize(run: &Run) -> Report {
-    let Run { load, lanes, seen, receipts } = run;
-    let sent = &lanes.sent;
+    let Run { load, lanes: submissions, seen, receipts } = run;
+    let sent = &submissions.sent;
     let count = |wanted: fn(&Verdict) -> bool| sent.iter().filter(|s| wanted(&s.verdict)).count();
     let acked = count(|verdict| *verdict == Verdict::Acked);
     let known = count(|verdict| *verdict == Verdict::Known);
@@ -277,8 +278,8 @@ fn summarize(run: &Run) -> Report {
         ack: Latency::of(acks().map(|sent| sent.until_us.saturating_sub(sent.from_us))),
         inclusion: Latency::of(inclusion_latencies(load, sent, receipts, seen)),
         blocks: summarize_blocks(seen, receipts),
-        requests: lanes.requests,
-        retries: lanes.retries,
+        requests: submissions.requests,
+        retries: submissions.retries,
         cpu: Vec::new(),
         own_cpu: None,
     }

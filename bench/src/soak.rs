@@ -25,11 +25,12 @@ use tokio::task::JoinSet;
 
 /// How long a cluster may take to have a leader.
 const SETTLED_WITHIN: Duration = Duration::from_secs(60);
-/// Seconds that the last transactions may take beyond the time of the run.
+/// Additional seconds after the planned duration within which the last transactions must be
+/// included.
 const PATIENCE_S: u64 = 60;
-/// Samples of a run; its second half has half of them.
+/// Number of resource usage samples, evenly spaced over the run.
 const SAMPLE_COUNT: u32 = 120;
-/// A line is printed for each of this many samples.
+/// Number of resource usage samples between two progress lines.
 const SAMPLES_PER_LINE: u32 = 10;
 
 /// Runs a cluster under a light load for long, and looks whether its processes grow.
@@ -70,7 +71,8 @@ pub(crate) struct SoakArgs {
     report: Option<PathBuf>,
 }
 
-/// Runs the command. False when a transaction or a notification was lost, or a process grows.
+/// Runs the command. Fails or returns `false` if a transaction or a notification was lost, or a
+/// member's resource usage keeps growing.
 pub(crate) async fn run(args: &SoakArgs, format: Format) -> anyhow::Result<bool> {
     ensure!(args.minutes > 0.0 && args.tps > 0.0, "--minutes and --tps must be above 0");
     let dir = scratch_dir("soak")?;
@@ -158,18 +160,18 @@ async fn check_chain(cluster: &mut Cluster, endpoints: &[Endpoint]) -> anyhow::R
     agreement::ensure_same_chain(endpoints, head).await
 }
 
-/// Looks at the processes until the time is up.
+/// Samples the members' resource usage at regular intervals for `duration`.
 async fn sample(
     pids: &[u32],
     endpoints: &[Endpoint],
     dir: &Path,
-    time: Duration,
+    duration: Duration,
     format: Format,
 ) -> anyhow::Result<Vec<Sample>> {
     let start = Instant::now();
     let mut samples = Vec::new();
     for number in 1..=SAMPLE_COUNT {
-        tokio::time::sleep_until((start + time * number / SAMPLE_COUNT).into()).await;
+        tokio::time::sleep_until((start + duration * number / SAMPLE_COUNT).into()).await;
         let mut members = Vec::new();
         for (pid, endpoint) in pids.iter().zip(endpoints) {
             members.push((*pid, metrics::read(endpoint).await?.sum("blockraft_cache_bytes")));

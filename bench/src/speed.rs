@@ -68,7 +68,7 @@ pub(crate) struct SpeedArgs {
     report: Option<PathBuf>,
 }
 
-/// A measurement.
+/// A measurement of the `speed` command, which is one row of its report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Row {
     /// Serial time of a transfer on `dev`, by stage, and the throughput ceiling that follows from
@@ -131,14 +131,14 @@ impl Row {
     }
 }
 
-/// The programs of a run, and the inputs that its rows share.
+/// A run of the `speed` command: the compared programs, and the inputs that its measurements share.
 struct Bench<'a> {
     args: &'a SpeedArgs,
     scenario: &'a Scenario,
     programs: Vec<Program>,
     /// Signed workloads, by kind, number of transactions and number of senders.
     workloads: Vec<((Kind, u64, usize), Workload)>,
-    /// The filled data directories, once a cold row has needed them.
+    /// The prefilled chain, which the first cold-cache measurement creates.
     filled: Option<cold::Filled>,
 }
 
@@ -155,8 +155,8 @@ pub(crate) async fn run(args: &SpeedArgs, format: Format) -> anyhow::Result<bool
     scenario.run(bench.measure_all()).await
 }
 
-/// Returns the stress chain with the contracts of the cold rows. It follows Shanghai, so that no
-/// node loads the KZG setup.
+/// Returns the stress-test genesis with the counter contracts of the cold-cache measurements. Its
+/// last hardfork is Shanghai, so that no node loads the KZG setup.
 fn genesis() -> Value {
     let mut genesis = without_blobs(include_str!("../../genesis/stress-10k.json"));
     for address in (0..cold::COUNTER_COUNT).map(cold::counter_address) {

@@ -33,7 +33,7 @@ pub(crate) struct StateArgs {
     dir: PathBuf,
 }
 
-/// A part of the table.
+/// A group of measurements of the `state` command, which `--only` selects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Part {
     /// The trie in memory.
@@ -46,7 +46,7 @@ enum Part {
     History,
 }
 
-/// One row of the table.
+/// A report row: one measured value, its bounds, and whether it meets the required one.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Row {
@@ -64,7 +64,8 @@ struct Row {
     holds: bool,
 }
 
-/// The result table of the `state` command.
+/// A table of measured values that are checked against bounds, as printed by the `state` and
+/// `recovery` commands.
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct Report {
     rows: Vec<Row>,
@@ -125,12 +126,13 @@ pub(crate) fn run(args: &StateArgs, format: Format) -> anyhow::Result<bool> {
     Ok(report.holds())
 }
 
+/// Returns the current reading of a clock, in seconds.
 pub(crate) fn seconds(clock: ClockId) -> f64 {
     let time = clock_gettime(clock).expect("the clock exists");
     time.tv_sec() as f64 + time.tv_nsec() as f64 / 1e9
 }
 
-/// Least CPU seconds that `run` took this thread in several runs.
+/// Calls `run` several times, and returns the minimum CPU time of this thread in seconds.
 pub(crate) fn cpu(runs: usize, mut run: impl FnMut()) -> f64 {
     least(ClockId::CLOCK_THREAD_CPUTIME_ID, runs, &mut run)
 }

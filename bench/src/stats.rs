@@ -5,7 +5,7 @@ use serde::Serialize;
 /// Returns the middle value, or the mean of the middle two.
 ///
 /// # Panics
-/// Without a value.
+/// If `values` is empty.
 pub(crate) fn median(values: impl IntoIterator<Item = f64>) -> f64 {
     let mut values: Vec<f64> = values.into_iter().collect();
     values.sort_by(f64::total_cmp);

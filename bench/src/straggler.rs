@@ -16,7 +16,7 @@ use anyhow::{Context, ensure};
 use clap::Args;
 use report::{Phase, PhaseReport, Straggler, Units};
 
-/// Seconds that a phase may take beyond its own.
+/// Seconds by which a phase may exceed its planned duration before it times out.
 const EXTRA_TIME_S: u64 = 60;
 
 /// Measures how long blocks take while one member is slow, and while it is stopped.
@@ -67,8 +67,9 @@ pub(crate) async fn run(args: &StragglerArgs, format: Format) -> anyhow::Result<
 async fn measure(args: &StragglerArgs, scenario: &Scenario) -> anyhow::Result<Straggler> {
     let mut quotas = Quotas::new(&args.quotas)?;
     let dir = scenario.dir.clone();
-    let size = (args.nodes, 1);
-    let mut nodes = TestCluster::start(&args.quotas, Some(&mut quotas), dir, size).await?;
+    let cores = 1;
+    let mut nodes =
+        TestCluster::start(&args.quotas, Some(&mut quotas), dir, args.nodes, cores).await?;
     let (leader, _) = nodes.cluster.wait_for_leader(SETTLED_WITHIN).await?;
     let straggler = (1..=u64::from(args.nodes)).rev().find(|id| *id != leader);
     let straggler = straggler.context("the cluster has no follower to slow down")?;
@@ -91,7 +92,7 @@ async fn measure(args: &StragglerArgs, scenario: &Scenario) -> anyhow::Result<St
     Ok(Straggler::of(reports))
 }
 
-/// Everything that is measured, in order, with the transactions of each part.
+/// Returns the benchmark's phases in order, each with its transactions.
 fn phases(args: &StragglerArgs) -> anyhow::Result<Vec<(Phase, Workload)>> {
     let mut order = vec![Phase::WarmUp];
     for _ in 0..args.repeats {
@@ -99,19 +100,19 @@ fn phases(args: &StragglerArgs) -> anyhow::Result<Vec<(Phase, Workload)>> {
     }
     // Use whole rounds of senders, so that each sender's nonces continue in the next phase.
     let rounds = (args.tps * args.seconds as f64 / args.accounts as f64).ceil() as usize;
-    let each = rounds.max(1) * args.accounts;
+    let txs_per_phase = rounds.max(1) * args.accounts;
     let all = generate(&GenArgs {
-        count: (each * order.len()) as u64,
+        count: (txs_per_phase * order.len()) as u64,
         accounts: args.accounts,
         ..GenArgs::of(args.workload)
     })?;
     let Workload { mut setup, measured } = all;
-    let parts = measured.chunks(each).map(<[_]>::to_vec);
+    let parts = measured.chunks(txs_per_phase).map(<[_]>::to_vec);
     let parts = parts.map(|measured| Workload { setup: std::mem::take(&mut setup), measured });
     Ok(order.into_iter().zip(parts).collect())
 }
 
-/// The cluster under test.
+/// The cluster of the straggler benchmark, with the ids of its leader and of the impaired member.
 struct Bench<'a> {
     args: &'a StragglerArgs,
     nodes: TestCluster,
@@ -122,10 +123,11 @@ struct Bench<'a> {
 impl Bench<'_> {
     async fn run_phase(&mut self, phase: Phase, workload: Workload) -> anyhow::Result<PhaseReport> {
         let endpoints = self.nodes.cluster.endpoints();
-        let quick = (1..).zip(&endpoints).filter(|(id, _)| *id != self.straggler);
-        let quick: Vec<Endpoint> = quick.map(|(_, endpoint)| endpoint.clone()).collect();
+        let healthy_endpoints = (1..).zip(&endpoints).filter(|(id, _)| *id != self.straggler);
+        let healthy_endpoints: Vec<Endpoint> =
+            healthy_endpoints.map(|(_, endpoint)| endpoint.clone()).collect();
         let options = SendOptions {
-            connections: 8 * quick.len(),
+            connections: 8 * healthy_endpoints.len(),
             batch: 10,
             tps: Some(self.args.tps),
             timeout: self.args.seconds + EXTRA_TIME_S,
@@ -135,13 +137,13 @@ impl Bench<'_> {
         let leader = &endpoints[self.leader as usize - 1];
         let before = Units::of(&metrics::read(leader).await?);
         self.impair(phase)?;
-        let sent = drive(workload, &quick, &options, &[]).await;
+        let sent = drive(workload, &healthy_endpoints, &options, &[]).await;
         self.repair(phase)?;
         let sent = sent?;
-        let (now, _) = self.nodes.cluster.wait_for_leader(SETTLED_WITHIN).await?;
+        let (current_leader, _) = self.nodes.cluster.wait_for_leader(SETTLED_WITHIN).await?;
         ensure!(
-            now == self.leader,
-            "the leader changed during the measurement: node {now} replaced node {}",
+            current_leader == self.leader,
+            "the leader changed during the measurement: node {current_leader} replaced node {}",
             self.leader
         );
         let units = Units::of(&metrics::read(leader).await?).since(&before);

@@ -1,4 +1,4 @@
-//! A workload file: signed transactions, one JSON object a line, in the order of sending.
+//! A workload file: signed transactions, one JSON object per line, in the order of sending.
 
 use alloy_primitives::{Address, B256};
 use anyhow::{Context, ensure};
@@ -15,11 +15,11 @@ use std::{
 /// decoding it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SignedTx {
-    /// The EIP-2718 envelope, `0x` hex: the parameter of `eth_sendRawTransaction` as it is.
+    /// The EIP-2718 encoding as `0x`-prefixed hex, ready to pass to `eth_sendRawTransaction`.
     pub(crate) raw: String,
     /// The transaction hash.
     pub(crate) hash: B256,
-    /// The signer.
+    /// The sender's address.
     pub(crate) from: Address,
     /// The transaction's nonce.
     pub(crate) nonce: u64,
@@ -37,18 +37,19 @@ pub(crate) enum Phase {
     Setup,
 }
 
-/// A file's content. Every sender's nonces are consecutive and in order, setup first.
+/// The signed transactions of a workload file. Every sender's nonces are consecutive and in order,
+/// setup first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Workload {
-    /// Sent first, and included before anything else is sent.
+    /// The setup transactions, which are included before any measured transaction is sent.
     pub(crate) setup: Vec<SignedTx>,
     /// The transactions that are measured.
     pub(crate) measured: Vec<SignedTx>,
 }
 
 impl Workload {
-    /// Splits lines by phase. Errors when a sender's nonces have a gap or run backwards, or a setup
-    /// line comes late: what follows could never be included.
+    /// Splits lines by phase. Fails if a sender's nonces have a gap or run backwards, or if a setup
+    /// transaction follows a measured one, because later transactions could then never be included.
     pub(crate) fn new(lines: Vec<SignedTx>) -> anyhow::Result<Self> {
         let mut next_nonces = BTreeMap::<Address, u64>::new();
         let mut workload = Self::default();
@@ -83,21 +84,21 @@ impl Workload {
         let text = File::open(path).and_then(text_reader).with_context(cannot_open)?;
         let mut lines = Vec::new();
         for (index, line) in BufReader::new(text).lines().enumerate() {
-            let place = || format!("{}:{}", path.display(), index + 1);
-            let line = line.with_context(place)?;
+            let location = || format!("{}:{}", path.display(), index + 1);
+            let line = line.with_context(location)?;
             if !line.trim().is_empty() {
-                lines.push(serde_json::from_str(&line).with_context(place)?);
+                lines.push(serde_json::from_str(&line).with_context(location)?);
             }
         }
         Self::new(lines).with_context(|| path.display().to_string())
     }
 
-    /// Every transaction in file order.
+    /// Returns all transactions in file order.
     pub(crate) fn lines(&self) -> impl Iterator<Item = &SignedTx> {
         self.setup.iter().chain(&self.measured)
     }
 
-    /// Writes the file.
+    /// Writes the workload to a file.
     pub(crate) fn write(&self, path: &Path) -> anyhow::Result<()> {
         let file =
             File::create(path).with_context(|| format!("cannot create {}", path.display()))?;
@@ -110,7 +111,7 @@ impl Workload {
         Ok(())
     }
 
-    /// Nonce that each sender must have on the chain before the first line is sent.
+    /// Returns the nonce that each sender must have on the chain before the first line is sent.
     pub(crate) fn first_nonces(&self) -> BTreeMap<Address, u64> {
         let mut first = BTreeMap::new();
         for tx in self.lines() {

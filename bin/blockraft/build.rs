@@ -1,19 +1,19 @@
-//! Determines the commit that the program is built from: `BLOCKRAFT_COMMIT`, or the checkout's.
+//! Determines the commit that the program is built from: `BLOCKRAFT_COMMIT`, or else git's `HEAD`.
 //! Without either, as in a source archive, the program reports only its version.
 #![allow(clippy::print_stdout, reason = "this is how a build script talks to cargo")]
 
 use std::{env, path::Path, process::Command};
 
-/// Digits that are shown.
+/// The number of hexadecimal digits of the commit hash that the version shows.
 const LENGTH: usize = 8;
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
     println!("cargo::rerun-if-env-changed=BLOCKRAFT_COMMIT");
-    let given = env::var("BLOCKRAFT_COMMIT").ok();
+    let env_commit = env::var("BLOCKRAFT_COMMIT").ok();
     let is_commit =
         |text: &String| text.len() >= LENGTH && text.bytes().all(|c| c.is_ascii_hexdigit());
-    let mut commit = given.or_else(commit_of_checkout).filter(is_commit).unwrap_or_default();
+    let mut commit = env_commit.or_else(commit_of_checkout).filter(is_commit).unwrap_or_default();
     commit.truncate(LENGTH);
     let mut version = env!("CARGO_PKG_VERSION").to_owned();
     if !commit.is_empty() {

@@ -1,5 +1,5 @@
-//! Fills a data directory without a node: blocks are executed and hashed as ever, but their
-//! transactions carry random bytes for signatures, and no log is written.
+//! Fills a data directory without a node: blocks are executed and hashed as usual, but their
+//! transactions carry random bytes for signatures, and no Raft log is written.
 
 use crate::{
     generate::recipient,
@@ -17,7 +17,8 @@ use rand::{Rng, SeedableRng, rngs::SmallRng};
 use serde_json::{Value, json};
 use std::{ops::Range, path::Path, sync::Arc};
 
-/// A contract that sets [`SLOTS_PER_CALL`] slots, from the number in the call's data on.
+/// A contract that sets [`SLOTS_PER_CALL`] consecutive storage slots, starting from the number in
+/// the calldata.
 pub(super) const BUSY_CONTRACT: Address = Address::repeat_byte(0x70);
 const BUSY_CODE: &str = "0x60003560c85b8181018055600190038060055700";
 pub(super) const SLOTS_PER_CALL: u64 = 200;
@@ -30,11 +31,11 @@ const RARE_CODE: &str = "0x5f5fa000";
 const SENDER_COUNT: u64 = 20;
 const TRANSFERS_PER_BLOCK: usize = 1_000;
 const CALLS_PER_BLOCK: usize = 50;
-/// Changed keys from which on blocks are written.
+/// Number of changed state keys in memory at which blocks are persisted.
 const PERSIST_KEYS: usize = 20_000;
 
-/// Returns the text of the genesis file: the stress chain, with the senders of the fill and its
-/// contracts.
+/// Returns the text of the genesis file: the stress chain, with the senders and contracts that the
+/// pre-filled blocks use.
 pub(super) fn genesis_text() -> anyhow::Result<String> {
     let [.., (_, text)] = genesis::files();
     let mut genesis: Value = serde_json::from_str(&text)?;
@@ -94,7 +95,7 @@ impl Filler {
         })
     }
 
-    /// Gives [`BUSY_CONTRACT`] the slots from 1 to about `slots`.
+    /// Appends calls that write the storage slots of [`BUSY_CONTRACT`] from 1 to about `slots`.
     pub(super) fn slots(&mut self, datadir: &Path, slots: u64) -> anyhow::Result<()> {
         let mut calls = 0..slots.div_ceil(SLOTS_PER_CALL);
         self.fill(datadir, calls.end.div_ceil(CALLS_PER_BLOCK as u64), |filler| {

@@ -24,25 +24,25 @@ const STARTUP_PROBE: ReadinessProbe = ReadinessProbe {
     interval: Duration::from_millis(2),
     timeout: Duration::from_secs(1800),
 };
-/// Time after a load in which the node writes its last blocks.
+/// Delay after a load, during which the node persists its last blocks.
 const SETTLE: Duration = Duration::from_millis(1500);
 
-/// How a node is started.
+/// The settings with which the measured node is started.
 #[derive(Clone, Debug)]
 pub(super) struct NodePlan {
     pub(super) binary: PathBuf,
     pub(super) datadir: PathBuf,
     pub(super) port: u16,
-    /// MiB.
+    /// The value of `--trie-memory`, in MiB.
     pub(super) trie_memory: Option<u32>,
 }
 
-/// A running node.
+/// A running node whose resource use is measured.
 pub(super) struct Node {
     running: RunningNode,
 }
 
-/// The cost of a load.
+/// Throughput, CPU time and disk writes of a node while it processes a transaction load.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Cost {
     pub(super) per_second: f64,
@@ -98,7 +98,7 @@ impl Node {
     pub(super) async fn load(&mut self, transactions: Vec<SignedTx>) -> anyhow::Result<Cost> {
         let pid = self.running.process.pid();
         let count = transactions.len() as f64;
-        let used =
+        let resource_usage =
             || anyhow::Ok((crate::cpu::process_cpu_ms(pid)?, proc_field(pid, "io", "wchar:")?));
         let options = SendOptions {
             connections: 20,
@@ -109,11 +109,11 @@ impl Node {
             poll_ms: 20,
         };
         let endpoints = [self.running.client.endpoint().clone()];
-        let before = used()?;
+        let before = resource_usage()?;
         let report = send::drive(Workload::new(transactions)?, &endpoints, &options, &[]).await?;
         ensure!(report.is_clean(), "the load test did not succeed:\n{report}");
         tokio::time::sleep(SETTLE).await;
-        let after = used()?;
+        let after = resource_usage()?;
         Ok(Cost {
             per_second: report.included_per_s,
             cpu_us_per_tx: (after.0 - before.0) as f64 * 1e3 / count,
@@ -121,24 +121,24 @@ impl Node {
         })
     }
 
-    /// Returns the median time of calls, milliseconds. `is_right` checks each result.
+    /// Returns the median latency of RPC calls, in milliseconds. `is_expected` checks each result.
     pub(super) async fn median_ms(
         &mut self,
         method: &str,
         calls: impl IntoIterator<Item = Value>,
-        is_right: impl Fn(&Value) -> bool,
+        is_expected: impl Fn(&Value) -> bool,
     ) -> anyhow::Result<f64> {
         let mut times = Vec::new();
         for params in calls {
-            let started = Instant::now();
+            let started_at = Instant::now();
             let result = self.call(method, params).await?;
-            times.push(started.elapsed().as_secs_f64() * 1e3);
-            ensure!(is_right(&result), "{method} returned an unexpected result: {result}");
+            times.push(started_at.elapsed().as_secs_f64() * 1e3);
+            ensure!(is_expected(&result), "{method} returned an unexpected result: {result}");
         }
         Ok(median(times))
     }
 
-    /// The node's memory without the files that it maps, MiB.
+    /// Returns the node's resident memory without memory-mapped files, in MiB.
     pub(super) fn memory_mib(&self) -> anyhow::Result<f64> {
         Ok(proc_field(self.running.process.pid(), "status", "RssAnon:")? as f64 / 1024.0)
     }

@@ -9,14 +9,14 @@ use std::fmt;
 #[serde(rename_all = "camelCase")]
 pub(super) enum Limit {
     None,
-    /// The figure of the older or larger chain.
+    /// An upper bound on the measurement of the older or larger chain.
     AtMost(f64),
     /// An upper bound on the ratio of this measurement to the other chain's.
     RatioAtMost(f64),
     RatioAtLeast(f64),
 }
 
-/// One figure, of a chain and of one that is ten times as old or as large.
+/// One measurement, taken on a chain and on one that is ten times as old or as large.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Row {
@@ -33,7 +33,7 @@ pub(super) struct Report {
 }
 
 impl Report {
-    /// Adds a row and returns whether it holds.
+    /// Adds a row and returns whether it meets its limit.
     pub(super) fn add(
         &mut self,
         what: impl ToString,
@@ -44,9 +44,9 @@ impl Report {
         let ratio = large / small.unwrap_or(large);
         let holds = match limit {
             Limit::None => true,
-            Limit::AtMost(most) => large <= most,
-            Limit::RatioAtMost(most) => ratio <= most,
-            Limit::RatioAtLeast(least) => ratio >= least,
+            Limit::AtMost(upper_bound) => large <= upper_bound,
+            Limit::RatioAtMost(upper_bound) => ratio <= upper_bound,
+            Limit::RatioAtLeast(lower_bound) => ratio >= lower_bound,
         };
         self.rows.push(Row { what: what.to_string(), small, large, limit, holds });
         holds
@@ -62,17 +62,17 @@ impl fmt::Display for Report {
         let table =
             TableLayout::Markdown(&["what", "a tenth", "the whole", "ratio", "must", "holds"]);
         writeln!(f, "{}", table.header())?;
-        let figure = |value: f64| format!("{value:.*}", if value < 100.0 { 2 } else { 0 });
+        let format_value = |value: f64| format!("{value:.*}", if value < 100.0 { 2 } else { 0 });
         for Row { what, small, large, limit, holds } in &self.rows {
             let ratio = small.map(|small| format!("{:.2}", large / small)).unwrap_or_default();
             let must = match limit {
                 Limit::None => String::new(),
-                Limit::AtMost(most) => format!("at most {most}"),
-                Limit::RatioAtMost(most) => format!("ratio at most {most}"),
-                Limit::RatioAtLeast(least) => format!("ratio at least {least}"),
+                Limit::AtMost(upper_bound) => format!("at most {upper_bound}"),
+                Limit::RatioAtMost(upper_bound) => format!("ratio at most {upper_bound}"),
+                Limit::RatioAtLeast(lower_bound) => format!("ratio at least {lower_bound}"),
             };
-            let small = small.map(figure).unwrap_or_default();
-            let large = figure(*large);
+            let small = small.map(format_value).unwrap_or_default();
+            let large = format_value(*large);
             let holds = if *holds { "yes" } else { "NO" };
             writeln!(f, "{}", table.row(&[what, &small, &large, &ratio, &must, holds]))?;
         }

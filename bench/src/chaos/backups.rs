@@ -11,23 +11,25 @@ use std::{fs, path::PathBuf, process::Command, time::Duration};
 /// How long a save or a restore may take.
 const DONE_WITHIN: Duration = Duration::from_secs(120);
 
-/// The figures of the backups.
+/// Counts of the backups that were saved, restored and refused during a chaos run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct BackupReport {
-    /// Saves that reported success.
+    /// Number of backup saves that reported success.
     pub(crate) backups_saved: u64,
     /// Number of backups that were restored successfully.
     pub(crate) backups_restored: u64,
-    /// Saves that failed, as they may on a member that is cut off or waits for state.
+    /// Number of backup saves that failed, which is allowed on a member that is partitioned or
+    /// waiting for a state transfer.
     pub(crate) backups_refused: u64,
 }
 
-/// One backup folder for each member, and one directory to restore into.
+/// Saves backups of members and checks that they can be restored. It uses one backup folder per
+/// member, and one directory to restore into.
 #[derive(Debug)]
 pub(crate) struct Backups {
     pub(crate) binary: PathBuf,
-    /// The folder of the data directories.
+    /// The parent folder of the members' data directories.
     pub(crate) dir: PathBuf,
     /// The RPC port of the restored node.
     pub(crate) port: u16,
@@ -59,7 +61,7 @@ impl Backups {
         Ok(is_restored)
     }
 
-    /// Starts a node that keeps everything on the last restored directory.
+    /// Starts an archive node on the most recently restored data directory.
     pub(crate) async fn start_restored(&self) -> anyhow::Result<RunningNode> {
         let [rpc, raft] = self.addresses();
         let mut node = Command::new(&self.binary);

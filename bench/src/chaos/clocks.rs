@@ -8,10 +8,10 @@ use std::{
     process::Command,
 };
 
-/// The library's variant for programs with threads, below a system's folder of libraries.
+/// Path of the thread-safe libfaketime, relative to a system library directory.
 const LIBRARY: &str = "faketime/libfaketimeMT.so.1";
 
-/// The clocks of all members.
+/// The adjustable wall clocks of all members.
 #[derive(Debug)]
 pub(crate) struct Clocks {
     library: PathBuf,
@@ -36,8 +36,8 @@ impl Clocks {
         Ok(Some(clocks))
     }
 
-    /// Returns the environment that gives a member its clock. Monotonic time is left alone, as when
-    /// a real clock is set.
+    /// Returns the environment that gives a member its clock. Monotonic time is not affected, as
+    /// when a real clock is set.
     pub(crate) fn env(&self, id: u64) -> Environment {
         vec![
             ("LD_PRELOAD", self.library.clone().into()),
@@ -51,9 +51,9 @@ impl Clocks {
     /// Sets a member's clock `ahead_s` seconds ahead of the true time.
     pub(crate) fn set(&self, id: u64, ahead_s: i64) -> anyhow::Result<()> {
         // The member must never read half a file.
-        let draft = self.dir.join("next.clock");
-        fs::write(&draft, format!("{ahead_s:+}\n"))?;
-        Ok(fs::rename(draft, self.file(id))?)
+        let temporary_file = self.dir.join("next.clock");
+        fs::write(&temporary_file, format!("{ahead_s:+}\n"))?;
+        Ok(fs::rename(temporary_file, self.file(id))?)
     }
 
     fn file(&self, id: u64) -> PathBuf {
@@ -69,8 +69,8 @@ pub(crate) fn remove_shared_memory(pid: u32) {
     }
 }
 
-/// Asks the dynamic loader whether a program gets the library. A statically linked one prints its
-/// version instead.
+/// Returns whether the dynamic loader preloads `library` into `binary`. A statically linked program
+/// prints its version instead of its libraries.
 pub(super) fn loads(binary: &Path, library: &Path) -> bool {
     let mut command = Command::new(binary);
     command.arg("--version").env("LD_PRELOAD", library).env("LD_TRACE_LOADED_OBJECTS", "1");

@@ -13,20 +13,20 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
 const CALLS_PER_REQUEST: usize = 100;
-/// Blocks of one query for logs.
+/// Number of blocks that one `eth_getLogs` query covers.
 const LOG_WINDOW: u64 = 50;
-/// Differences that the report quotes.
+/// Maximum number of differences that the report quotes.
 const EXAMPLE_COUNT_MAX: usize = 5;
 
-/// The result of all comparisons of a run.
+/// The outcome of comparing RPC results between members during a chaos run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ComparisonReport {
     /// Per method, the number of non-empty results that matched an earlier node's.
     pub(crate) equal_results: BTreeMap<&'static str, u64>,
-    /// Results that differed, or were missing although the node must keep them.
+    /// Number of results that differed, or were missing although the node must retain them.
     pub(crate) differences: u64,
-    /// The first differences.
+    /// Descriptions of the first few differences.
     pub(crate) examples: Vec<String>,
 }
 
@@ -66,7 +66,9 @@ impl ComparisonReport {
         let each_block = |params: &dyn Fn(U64) -> Value| -> Vec<Query> {
             (0..=height).map(|number| (params(U64::from(number)), number)).collect()
         };
-        let found = self.ask(nodes, blocks, &each_block(&|at| json!([at, false]))).await?;
+        let found = self
+            .ask(nodes, blocks, &each_block(&|block_number| json!([block_number, false])))
+            .await?;
         let last_transaction = |(block, number): (&Option<Value>, u64)| {
             Some((json!([block.as_ref()?["transactions"].as_array()?.last()?]), number))
         };
@@ -79,8 +81,10 @@ impl ComparisonReport {
         let windows: Vec<Query> = (1..=height).step_by(LOG_WINDOW as usize).map(window).collect();
         self.ask(nodes, logs, &windows).await?;
         let sender = dev_accounts(1)[0].address();
-        self.ask(nodes, balances, &each_block(&|at| json!([sender, at]))).await?;
-        self.ask(nodes, slots, &each_block(&|at| json!([LOGGER, "0x0", at]))).await?;
+        self.ask(nodes, balances, &each_block(&|block_number| json!([sender, block_number])))
+            .await?;
+        self.ask(nodes, slots, &each_block(&|block_number| json!([LOGGER, "0x0", block_number])))
+            .await?;
         Ok(())
     }
 
@@ -105,10 +109,10 @@ impl ComparisonReport {
                     results.into_iter().zip(queries).zip(expected)
                 {
                     let is_pruned = if reads_state {
-                        // A transfer can shorten any member's history.
+                        // A state transfer can shorten any member's history.
                         result.as_ref().is_err_and(|e| e.kind() == ErrorKind::Pruned)
                     } else {
-                        retention.blocks.is_some_and(|kept| block + kept <= head)
+                        retention.blocks.is_some_and(|retained| block + retained <= head)
                     };
                     if let Some(found) = self.record(method, result, expected, is_pruned) {
                         let example = format!("{method} {params} at {endpoint}: {found:.200}");
@@ -121,7 +125,7 @@ impl ComparisonReport {
         Ok(expected)
     }
 
-    /// Counts a result. Returns its text if it is a difference.
+    /// Records one node's RPC result. Returns its text if it differs from the expected result.
     fn record(
         &mut self,
         method: &'static str,

@@ -11,7 +11,7 @@ pub(crate) fn copy(from: &Path, to: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Creates a directory, or removes its content.
+/// Creates `dir` if it is missing, and removes everything in it.
 pub(crate) fn empty(dir: &Path) -> anyhow::Result<()> {
     fs::create_dir_all(dir)?;
     for entry in fs::read_dir(dir)? {

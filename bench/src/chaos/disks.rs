@@ -11,16 +11,16 @@ use std::{
 };
 
 const SIZE: &str = "size=2g";
-/// Space that a disk keeps when it is shrunk, bytes.
+/// Free space that remains on a disk after it is shrunk, in bytes.
 const SPARE_BYTES: u64 = 4 << 20;
 const FILLER: &str = "filler";
 const POWER_CUT_SCRIPT: &str = include_str!("../../assets/power_cut.py");
-/// The script's exit code where it cannot mount an image.
+/// Exit code of the power cut script if it cannot mount an image.
 const EXIT_UNSUPPORTED: i32 = 77;
-/// The script's names for the unflushed data that survives a cut.
+/// Arguments of the power cut script that select which unflushed data survives.
 const SURVIVING_DATA: [&str; 3] = ["nothing", "names", "pages"];
 
-/// The mounted file systems, unmounted when dropped.
+/// The file systems that hold the members' data directories. They are unmounted on drop.
 #[derive(Debug)]
 pub(crate) struct Disks {
     paths: Vec<PathBuf>,
@@ -28,7 +28,7 @@ pub(crate) struct Disks {
 }
 
 impl Disks {
-    /// Mounts one at each path; `None` where this process may not.
+    /// Mounts a tmpfs at each path. Returns `None` if this process is not permitted to mount.
     pub(crate) fn mount(paths: &[PathBuf]) -> anyhow::Result<Option<Self>> {
         let mut disks = Self { paths: Vec::new(), are_images: false };
         for path in paths {
@@ -43,13 +43,14 @@ impl Disks {
         Ok(Some(disks))
     }
 
-    /// Mounts an ext4 image at each path, and checks that a cut drops its unflushed writes. Returns
-    /// `None` where this process may not mount them.
+    /// Mounts an ext4 image at each path, and checks that a power cut drops its unflushed writes.
+    /// Returns `None` where this process may not mount them.
     pub(crate) fn mount_images(paths: &[PathBuf]) -> anyhow::Result<Option<Self>> {
         let mut disks = Self { paths: Vec::new(), are_images: true };
         for path in paths {
             let output = power_cut_script("create", path).output().ok();
-            let Some(output) = output.filter(|it| it.status.code() != Some(EXIT_UNSUPPORTED))
+            let Some(output) =
+                output.filter(|output| output.status.code() != Some(EXIT_UNSUPPORTED))
             else {
                 return Ok(None);
             };
@@ -66,10 +67,10 @@ impl Disks {
 
     /// Drops unflushed writes from the disks of killed members. `seed` selects those that survive.
     pub(crate) async fn cut_power(&self, ids: &[u64], seed: u64) -> anyhow::Result<()> {
-        let keep = SURVIVING_DATA[seed as usize % SURVIVING_DATA.len()];
+        let survival_mode = SURVIVING_DATA[seed as usize % SURVIVING_DATA.len()];
         let cuts = ids.iter().map(|id| {
             let mut script = power_cut_script("cut", self.path(*id));
-            script.arg(keep).arg(seed.to_string());
+            script.arg(survival_mode).arg(seed.to_string());
             tokio::task::spawn_blocking(move || script.output())
         });
         for cut in cuts.collect::<Vec<_>>() {
@@ -99,7 +100,7 @@ impl Disks {
         Ok(tokio::task::spawn_blocking(move || while file.write_all(&block).is_ok() {}).await?)
     }
 
-    /// Frees the space that `fill` took.
+    /// Frees the space that [`Self::fill`] used up.
     pub(crate) fn free(&self, id: u64) -> anyhow::Result<()> {
         ensure!(
             self.are_images || self.resize(id, SIZE),
@@ -124,7 +125,7 @@ impl Disks {
     }
 }
 
-/// Returns the command for an action on the image beside a mount point.
+/// Returns the command that runs an action of the power cut script on the image of a mount point.
 fn power_cut_script(action: &str, path: &Path) -> Command {
     let mut python = Command::new("python3");
     python.args(["-c", POWER_CUT_SCRIPT, action]).arg(path.with_extension("img")).arg(path);

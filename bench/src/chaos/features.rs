@@ -1,4 +1,4 @@
-//! The features that a run combines with its faults, drawn from its seed.
+//! The cluster features that a chaos run combines with its faults, chosen from its seed.
 
 use crate::{accounts::stress_accounts, cluster::Environment};
 use alloy_primitives::{Address, U256};
@@ -11,8 +11,8 @@ use std::fmt;
 pub(crate) const LOGGER: Address = Address::repeat_byte(0x10);
 const LOGGER_CODE: &str = "0x435f55435f5fa100";
 
-/// The choices for a voter. The shortest `--blocks` outlasts a replica's absence, so that its
-/// blocks can be continued.
+/// Retention settings from which each voter's are chosen. Even the shortest `--blocks` outlasts a
+/// replica's absence, so that the replica can catch up without a gap in its blocks.
 const VOTERS: [Retention; 5] = [
     Retention::ARCHIVE,
     Retention { blocks: None, history: Some(100_000) },
@@ -20,22 +20,24 @@ const VOTERS: [Retention; 5] = [
     Retention { blocks: Some(400), history: Some(32) },
     Retention { blocks: Some(400), history: Some(300) },
 ];
-/// A replica whose history is shorter than any revert.
+/// Retention settings of a replica whose state history is shorter than any chain revert.
 const SHORT_REPLICA: Retention = Retention { blocks: Some(100), history: Some(4) };
 
-/// A member's `--blocks` and `--history`; `None` stands for `full`.
+/// How many blocks (`--blocks`) and how much state history (`--history`) a member retains. `None`
+/// stands for `full`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct Retention {
     pub(crate) blocks: Option<u64>,
     pub(crate) history: Option<u64>,
 }
 
-/// The configuration of a run.
+/// The cluster configuration of a chaos run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Features {
     pub(crate) voters: Vec<Retention>,
-    /// The read replicas, whose ids follow the voters'. The first is an archive.
+    /// Retention settings of the read replicas, whose ids follow the voters'. The first is an
+    /// archive.
     pub(crate) replicas: Vec<Retention>,
     /// Whether the chain is for development, and is reverted after the load.
     pub(crate) has_reverts: bool,
@@ -46,10 +48,10 @@ pub(crate) struct Features {
 }
 
 impl Retention {
-    /// Keeps every block and every state.
+    /// Retains all blocks and all state history.
     pub(crate) const ARCHIVE: Self = Self { blocks: None, history: None };
 
-    /// The flags as environment variables.
+    /// Returns the retention flags as environment variables.
     pub(crate) fn env(self) -> Environment {
         let flags = [("BLOCKRAFT_BLOCKS", self.blocks), ("BLOCKRAFT_HISTORY", self.history)];
         flags.map(|(name, count)| (name, flag_value(count).into())).into()
@@ -57,7 +59,7 @@ impl Retention {
 }
 
 impl Features {
-    /// Draws the features of a cluster with `voter_count` voters.
+    /// Randomly chooses the features of a cluster with `voter_count` voters.
     pub(crate) fn draw(seed: u64, voter_count: u16) -> Self {
         let mut rng = SmallRng::seed_from_u64(seed);
         let has_reverts = rng.random_ratio(5, 6);
@@ -80,7 +82,7 @@ impl Features {
         Self { follows, has_reverts: self.has_reverts && !follows, ..self }
     }
 
-    /// The retention of every member, by id.
+    /// Returns the retention settings of all members, in the order of their ids.
     pub(crate) fn members(&self) -> Vec<Retention> {
         [&self.voters[..], &self.replicas].concat()
     }
@@ -90,7 +92,7 @@ impl Features {
         self.voters.len() as u64 + 1
     }
 
-    /// The genesis file: the devnet's, with [`LOGGER`] and an account that calls it.
+    /// Returns the devnet's genesis file, extended with [`LOGGER`] and an account that calls it.
     pub(crate) fn genesis(&self) -> anyhow::Result<String> {
         let mut genesis: Value =
             serde_json::from_str(include_str!("../../../genesis/devnet-3.json"))?;
@@ -136,9 +138,9 @@ mod tests {
         let drawn: Vec<_> = (0..50).map(|seed| Features::draw(seed, 3)).collect();
         assert_eq!(drawn[7], Features::draw(7, 3));
         assert!(drawn.iter().all(|run| run.replicas[0] == Retention::ARCHIVE));
-        for is_so in [false, true] {
-            assert!(drawn.iter().any(|run| run.has_reverts == is_so));
-            assert!(drawn.iter().any(|run| run.replicas.contains(&SHORT_REPLICA) == is_so));
+        for is_enabled in [false, true] {
+            assert!(drawn.iter().any(|run| run.has_reverts == is_enabled));
+            assert!(drawn.iter().any(|run| run.replicas.contains(&SHORT_REPLICA) == is_enabled));
         }
         assert!(VOTERS.iter().all(|choice| drawn.iter().any(|run| run.voters.contains(choice))));
     }

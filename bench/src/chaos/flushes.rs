@@ -1,5 +1,5 @@
-//! Disks that are slow or hang. A small library, compiled at the start and preloaded into each
-//! member, delays its flushes.
+//! Simulates disks that are slow or hang. A small library, compiled at the start and preloaded into
+//! each member, delays its flushes.
 
 use super::clocks::loads;
 use crate::cluster::Environment;
@@ -9,7 +9,7 @@ use std::{
     process::Command,
 };
 
-/// The flushes of all members.
+/// Controls how long each member's disk flushes take.
 #[derive(Debug)]
 pub(crate) struct Flushes {
     library: PathBuf,
@@ -47,7 +47,7 @@ impl Flushes {
         Ok(fs::write(self.file(id), ms.to_string())?)
     }
 
-    /// Lets a member's flushes return at once again.
+    /// Stops delaying a member's disk flushes.
     pub(crate) fn release(&self, id: u64) -> anyhow::Result<()> {
         Ok(fs::remove_file(self.file(id))?)
     }

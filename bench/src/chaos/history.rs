@@ -14,7 +14,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 const HEADER: &str = "x-blockraft-consistency: linearizable\r\n";
 const HEIGHTS_PER_REQUEST: usize = 200;
 
-/// The running clients.
+/// Running clients, one per member, that poll the latest block.
 #[derive(Debug)]
 pub(crate) struct Readers {
     history: watch::Sender<History>,
@@ -30,18 +30,18 @@ pub(crate) struct History {
     report: ReadReport,
 }
 
-/// The figures of a history.
+/// Results of the consistency checks on the blocks that clients have read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ReadReport {
-    /// Linearizable reads that were answered.
+    /// Number of linearizable reads that got a response.
     pub(crate) reads: u64,
     /// Number of reads that returned an older block than one that a client had seen before the
     /// call.
     pub(crate) reads_went_back: u64,
-    /// Heights at which clients saw more than one block, during the run or at its end.
+    /// Number of heights at which clients saw more than one block, during the run or at its end.
     pub(crate) heights_with_two_hashes: usize,
-    /// The most that a block's timestamp was ahead of the true time, seconds.
+    /// The largest amount by which a block's timestamp was ahead of real time, in seconds.
     pub(crate) time_ahead_s: u64,
 }
 
@@ -65,19 +65,19 @@ impl Readers {
         self.history.send_modify(|history| history.is_linearizable = true);
     }
 
-    /// Returns the greatest height seen so far.
+    /// Returns the highest block number that any client has seen so far.
     pub(crate) fn height(&self) -> u64 {
         self.history.borrow().height()
     }
 
-    /// Ends the clients.
+    /// Stops the clients and returns the blocks that they have seen.
     pub(crate) fn stop(self) -> History {
         self.history.send_replace(History::default())
     }
 }
 
 impl History {
-    /// Returns the greatest height seen.
+    /// Returns the highest block number in the history.
     pub(crate) fn height(&self) -> u64 {
         self.hashes.last_key_value().map_or(0, |(height, _)| *height)
     }
@@ -100,7 +100,7 @@ impl History {
         self.is_linearizable.then(|| self.height())
     }
 
-    fn record(&mut self, block: &Block, floor: Option<u64>, now_s: u64) {
+    fn record(&mut self, block: &Block, height_min: Option<u64>, now_s: u64) {
         let report = &mut self.report;
         let height = block.number.to();
         let hashes = self.hashes.entry(height).or_default();
@@ -108,9 +108,9 @@ impl History {
             usize::from(hashes.insert(block.hash) && hashes.len() == 2);
         let ahead_s = block.timestamp.to::<u64>().saturating_sub(now_s);
         report.time_ahead_s = report.time_ahead_s.max(ahead_s);
-        if let Some(floor) = floor {
+        if let Some(height_min) = height_min {
             report.reads += 1;
-            report.reads_went_back += u64::from(height < floor);
+            report.reads_went_back += u64::from(height < height_min);
         }
     }
 }
@@ -118,10 +118,10 @@ impl History {
 async fn read(endpoint: Endpoint, history: watch::Sender<History>) {
     let mut client = Client::new(endpoint).with_header(HEADER);
     loop {
-        let floor = history.borrow().floor();
-        // A member that is down or cut off does not answer.
+        let height_min = history.borrow().floor();
+        // A member that is down or partitioned does not respond.
         if let Ok(block) = client.call("eth_getBlockByNumber", json!(["latest", false])).await {
-            history.send_modify(|history| history.record(&block, floor, unix_s()));
+            history.send_modify(|history| history.record(&block, height_min, unix_s()));
         }
         tokio::time::sleep(PAUSE).await;
     }

@@ -1,4 +1,4 @@
-//! Applies the faults of a plan to a running cluster, and takes them back.
+//! Injects the faults of a plan into a running cluster, and removes them again.
 
 use super::{
     backups::Backups,
@@ -22,7 +22,7 @@ use std::{fs, path::PathBuf, process::Command, time::Duration};
 /// The time that a member with an empty disk has to pull the state and to get its vote back.
 const REJOINED_WITHIN: Duration = Duration::from_secs(60);
 
-/// A cluster with its network, disks and clocks.
+/// Injects faults into a cluster's processes, network, disks and clocks.
 #[derive(Debug)]
 pub(crate) struct Injector {
     pub(crate) cluster: Cluster,
@@ -34,13 +34,13 @@ pub(crate) struct Injector {
     pub(crate) flushes: Option<Flushes>,
     /// The program that members are upgraded to.
     pub(crate) binary: PathBuf,
-    /// The program that they are upgraded from.
+    /// The older program that members are upgraded from.
     pub(crate) earlier_binary: Option<PathBuf>,
-    /// The folder of the data directories.
+    /// The parent folder of the members' data directories.
     pub(crate) dir: PathBuf,
-    /// Variables that members get once none runs the older program.
+    /// Environment variables that shorten the Raft log. Members get them once all are upgraded.
     pub(crate) short_log: Environment,
-    /// Members that have lost their disk, and with it their Raft id; one entry for each time.
+    /// Members that have lost their disk, and with it their Raft id; one entry for each loss.
     pub(crate) wiped: Vec<u64>,
 }
 
@@ -56,12 +56,12 @@ impl Injector {
         }
     }
 
-    /// Injects the faults of a step in order, waits for the step's duration, and then heals them.
+    /// Injects the faults of a step in order, waits for the step's duration, and then removes them.
     /// All faults must be supported.
     pub(crate) async fn run(&mut self, step: &Step) -> anyhow::Result<()> {
         self.remove_retired_archives()?;
         let members = self.cluster.running();
-        let mut ended = self.cluster.pids();
+        let mut exited_pids = self.cluster.pids();
         let mut network = Conditions::default();
         for fault in &step.faults {
             self.cluster.ensure_running()?;
@@ -75,8 +75,8 @@ impl Injector {
             tokio::time::sleep(step.gap).await;
         }
         tokio::time::sleep(step.length).await;
-        ended.retain(|pid| !self.cluster.pids().contains(pid));
-        ended.into_iter().for_each(remove_shared_memory);
+        exited_pids.retain(|pid| !self.cluster.pids().contains(pid));
+        exited_pids.into_iter().for_each(remove_shared_memory);
         self.proxies.set(Conditions::default());
         step.faults.iter().try_for_each(|fault| self.end(fault))?;
         if let [Fault::Wipe(id) | Fault::ShortLog { id, .. }] = step.faults[..] {
@@ -85,13 +85,14 @@ impl Injector {
         Ok(())
     }
 
-    /// Removes the databases that archives have retired for their history, as their operator would.
-    /// They would otherwise reach the limit, and stay unready.
+    /// Deletes the old databases that archive members have retired to preserve their history, as an
+    /// operator would. Otherwise these members would reach the limit of retired databases and never
+    /// become ready.
     pub(crate) fn remove_retired_archives(&self) -> anyhow::Result<()> {
         for datadir in self.cluster.running().into_iter().map(|id| self.datadir(id)) {
             // The listing fails while a member initialises its directory or retires a database.
-            let listed = list_retired(&datadir).unwrap_or_default();
-            for retired in listed {
+            let retired_databases = list_retired(&datadir).unwrap_or_default();
+            for retired in retired_databases {
                 if retired.chain().is_some_and(|chain| chain.reason.ends_with("no divergence")) {
                     remove_retired(&datadir, &retired.name)?;
                 }
@@ -113,8 +114,8 @@ impl Injector {
             }
             Fault::ShortLog { id, kept_percent } => {
                 self.wiped.push(*id);
-                // A clean stop persists every applied entry, so the cut lies below the persisted
-                // index.
+                // A clean stop persists every applied entry, so the log is truncated below the
+                // persisted index.
                 self.wait_until_caught_up(*id).await?;
                 self.cluster.stop_member(*id).await?;
                 self.shorten_log(*id, *kept_percent)
@@ -189,22 +190,22 @@ impl Injector {
         self.cluster.wait_for_member(id, height, SETTLED_WITHIN).await
     }
 
-    /// Truncates a stopped member's last log file to a part of the bytes that are in use.
+    /// Truncates a stopped member's last Raft log file to a percentage of its used bytes.
     fn shorten_log(&self, id: u64, kept_percent: u64) -> anyhow::Result<()> {
         let files = fs::read_dir(self.datadir(id).join("log"))?.map(|entry| Ok(entry?.path()));
         let mut files = files.collect::<anyhow::Result<Vec<_>>>()?;
-        files.retain(|path| path.extension().is_some_and(|end| end == "wal"));
+        files.retain(|path| path.extension().is_some_and(|extension| extension == "wal"));
         let last = files.iter().max().context("the node's data directory has no Raft log file")?;
         let used = fs::read(last)?.iter().rposition(|byte| *byte != 0).unwrap_or(0) as u64;
         Ok(fs::File::options().write(true).open(last)?.set_len(used * kept_percent / 100)?)
     }
 
-    /// A member's data directory.
+    /// Returns the path of a member's data directory.
     pub(crate) fn datadir(&self, id: u64) -> PathBuf {
         self.dir.join(format!("node{id}"))
     }
 
-    /// The copy of a member's data directory that its upgrade has left.
+    /// Returns the path of the copy of a member's data directory that was taken before its upgrade.
     pub(crate) fn image_before_upgrade(&self, id: u64) -> PathBuf {
         self.dir.join(format!("node{id}.before-upgrade"))
     }

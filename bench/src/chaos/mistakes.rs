@@ -1,6 +1,7 @@
-//! Events that Raft's guarantees do not cover: reverts, a data directory restored to an older state
-//! (with or without an earlier release), and a flipped bit. They run after the load, one at a time,
-//! because a lost transaction would block all later ones of its sender.
+//! Data loss scenarios that Raft's guarantees do not cover: chain reverts, a data directory
+//! restored to an older state (with or without an earlier release), and a flipped bit. They run
+//! after the load, one at a time, because a lost transaction would block all later ones of its
+//! sender.
 //!
 //! Acknowledged transactions may be lost here, and are counted. Two ready members never have two
 //! hashes at one height.
@@ -41,11 +42,11 @@ use std::{
 const TX_COUNT: u64 = 5;
 /// How long the cluster is observed while a faulty member is running.
 const WATCHED_FOR: Duration = Duration::from_secs(3);
-/// Reverts in each round, on a development chain.
+/// Number of chain reverts in each round, on a development chain.
 const REVERT_COUNT: u64 = 3;
 const POLL: Duration = Duration::from_millis(50);
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
-/// Bytes at the beginning of a file in which a bit may be flipped.
+/// Length of the prefix of a file in which a bit may be flipped.
 const FLIPPED_BYTES_MAX: u64 = 4 << 20;
 
 #[derive(Debug, Deserialize)]
@@ -68,18 +69,18 @@ struct Block {
     hash: B256,
 }
 
-/// A cluster at rest, and the faults that are done to it.
+/// Runs the data loss scenarios on a cluster that is not under load.
 struct Mistakes<'a> {
     injector: &'a mut Injector,
-    /// The voters.
+    /// Ids of the voters.
     ids: Vec<u64>,
     replicas: Vec<u64>,
     rng: SmallRng,
     report: MistakeReport,
 }
 
-/// Runs `rounds` rounds of each fault. An earlier release is started only where the cluster was
-/// upgraded from one.
+/// Runs each data loss scenario `rounds` times. An earlier release is started only where the
+/// cluster was upgraded from one.
 pub(crate) async fn run(
     injector: &mut Injector,
     seed: u64,
@@ -94,9 +95,9 @@ pub(crate) async fn run(
             format.note(format_args!("round {round}: reverting the chain"));
             mistakes.revert().await.context("the chain revert scenario failed")?;
         }
-        if let Some(earlier) = mistakes.injector.earlier_binary.clone() {
+        if let Some(old_binary) = mistakes.injector.earlier_binary.clone() {
             format.note(format_args!("round {round}: downgrading a member to the earlier release"));
-            mistakes.earlier_release(&earlier).await.context("the downgrade scenario failed")?;
+            mistakes.earlier_release(&old_binary).await.context("the downgrade scenario failed")?;
         }
         format.note(format_args!("round {round}: replacing a data directory with an older copy"));
         mistakes
@@ -123,17 +124,18 @@ impl<'a> Mistakes<'a> {
         Self { injector, ids, replicas, rng, report: MistakeReport::default() }
     }
 
-    /// Reverts transfers and some blocks, in half of the cases while a member is down.
+    /// Reverts the chain to a snapshot taken before some transfers and blocks. In half of the
+    /// cases, one member is down during the revert.
     async fn revert(&mut self) -> anyhow::Result<()> {
         let mut ids = self.injector.cluster.running();
         ids.shuffle(&mut self.rng);
-        let through = ids[0];
+        let rpc_member = ids[0];
         let absent = self.rng.random::<bool>().then_some(ids[1]);
-        let snapshot: Value = self.call(through, "evm_snapshot", json!([])).await?;
-        let sent = self.send(through).await?;
+        let snapshot: Value = self.call(rpc_member, "evm_snapshot", json!([])).await?;
+        let sent = self.send(rpc_member).await?;
         absent.iter().try_for_each(|id| self.injector.cluster.kill_member(*id))?;
         let height = self.injector.cluster.highest_head().await + self.rng.random_range(10..40);
-        self.injector.cluster.wait_for_member(through, height, SETTLED_WITHIN).await?;
+        self.injector.cluster.wait_for_member(rpc_member, height, SETTLED_WITHIN).await?;
         let (leader, _) = self.injector.cluster.wait_for_leader(SETTLED_WITHIN).await?;
         let is_reverted = match self.call::<bool>(leader, "evm_revert", json!([snapshot])).await {
             // The snapshot is older than the retained history.
@@ -147,7 +149,7 @@ impl<'a> Mistakes<'a> {
         self.report.reverts += u64::from(is_reverted);
         self.report.refused_reverts += u64::from(!is_reverted);
         absent.iter().try_for_each(|id| self.injector.cluster.start_member(*id))?;
-        // Until it has grown beyond the old head, ready members may be on either side of the
+        // Until the chain has grown beyond the old head, ready members may be on either side of the
         // revert.
         let height = self.injector.cluster.highest_head().await.max(height) + 10;
         for id in ids {
@@ -163,42 +165,43 @@ impl<'a> Mistakes<'a> {
         self.settle().await.map(drop)
     }
 
-    /// A bare majority acknowledges transactions. Enough of it is then set back to form a majority
-    /// with those that missed them.
+    /// Loses acknowledged transactions by restoring outdated data directories. A bare majority
+    /// acknowledges the transactions. Then enough of its members are rolled back to form a new
+    /// majority with the members that missed them.
     async fn older_directory(&mut self) -> anyhow::Result<()> {
         let mut ids = self.ids.clone();
         ids.shuffle(&mut self.rng);
         let (holders, absent) = ids.split_at(ids.len() / 2 + 1);
-        let (set_back, ahead) = holders.split_at(holders.len() - absent.len());
-        for id in set_back {
+        let (rolled_back, up_to_date) = holders.split_at(holders.len() - absent.len());
+        for id in rolled_back {
             self.injector.cluster.stop_member(*id).await?;
             copy(&self.injector.datadir(*id), &self.image(*id))?;
             self.injector.cluster.start_member(*id)?;
             self.settle().await?;
         }
-        // A replica that had the lost blocks would give up its whole chain, like any member that is
+        // A replica that had the lost blocks would abandon its whole chain, like any member that is
         // outvoted.
         let absent = [absent, &self.replicas].concat();
         absent.iter().try_for_each(|id| self.injector.cluster.kill_member(*id))?;
-        let acked = self.send(ahead[0]).await?;
+        let acked = self.send(up_to_date[0]).await?;
         // A clean shutdown persists all applied blocks, so these members restart with them.
         for id in holders {
             self.injector.cluster.stop_member(*id).await?;
         }
-        for id in set_back {
+        for id in rolled_back {
             copy(&self.image(*id), &self.injector.datadir(*id))?;
         }
-        set_back
+        rolled_back
             .iter()
             .chain(&absent)
             .try_for_each(|id| self.injector.cluster.start_member(*id))?;
         self.watch().await?;
-        let abandoned = self.count_in_logs(ahead, ABANDONED)?;
-        ahead.iter().try_for_each(|id| self.injector.cluster.start_member(*id))?;
+        let abandoned = self.count_in_logs(up_to_date, ABANDONED)?;
+        up_to_date.iter().try_for_each(|id| self.injector.cluster.start_member(*id))?;
         self.settle().await?;
-        self.report.rightly_abandoned += self.count_in_logs(ahead, ABANDONED)? - abandoned;
+        self.report.rightly_abandoned += self.count_in_logs(up_to_date, ABANDONED)? - abandoned;
         let mut evidence = String::new();
-        for id in ahead {
+        for id in up_to_date {
             let files = fs::read_dir(self.injector.datadir(*id).join("evidence")).into_iter();
             for file in files.flatten() {
                 evidence += &fs::read_to_string(file?.path())?;
@@ -208,32 +211,33 @@ impl<'a> Mistakes<'a> {
             evidence.lines().filter_map(|raw| hex::decode(raw).ok()).map(keccak256).collect();
         for hash in &acked {
             let found: Value =
-                self.call(ahead[0], "eth_getTransactionByHash", json!([hash])).await?;
+                self.call(up_to_date[0], "eth_getTransactionByHash", json!([hash])).await?;
             self.report.lost_to_older += u64::from(found.is_null());
             self.report.lost_without_evidence +=
                 u64::from(found.is_null() && !saved.contains(hash));
         }
-        // A member that keeps too many retired generations would not rejoin in a later round.
-        let retired = ahead.iter().map(|id| self.injector.datadir(*id).join("retired"));
+        // A member that retains too many retired generations would not rejoin in a later round.
+        let retired = up_to_date.iter().map(|id| self.injector.datadir(*id).join("retired"));
         retired.filter(|folder| folder.exists()).try_for_each(fs::remove_dir_all)?;
         self.report.acked_before_older += acked.len() as u64;
         self.report.older_directories += 1;
         Ok(())
     }
 
-    /// A member runs the earlier program again, on its directory from before the upgrade.
-    async fn earlier_release(&mut self, earlier: &Path) -> anyhow::Result<()> {
+    /// Runs one member with the earlier release again, on its data directory from before the
+    /// upgrade.
+    async fn earlier_release(&mut self, old_binary: &Path) -> anyhow::Result<()> {
         let id = *self.ids.choose(&mut self.rng).expect("a cluster has members");
         self.injector.cluster.stop_member(id).await?;
         copy(&self.injector.image_before_upgrade(id), &self.injector.datadir(id))?;
-        self.injector.cluster.set_binary(id, earlier);
+        self.injector.cluster.set_binary(id, old_binary);
         self.watch_beside(id).await?;
         let Injector { cluster, binary, wiped, .. } = &mut *self.injector;
         cluster.set_binary(id, binary);
         cluster.start_member(id)?;
         if self.ids.iter().all(|other| *other == id || wiped.contains(other)) {
-            // The directory knows no present member, so it counts as another cluster's, and the
-            // leader's log asks for this.
+            // The directory lists no current member, so it counts as another cluster's. In that
+            // case the leader's log output tells the operator to wipe it.
             cluster.wipe_member(id)?;
             cluster.start_member(id)?;
         }
@@ -241,15 +245,15 @@ impl<'a> Mistakes<'a> {
         self.settle().await.map(drop)
     }
 
-    /// A member starts with one wrong bit on its disk. Its directory is emptied afterwards, as
+    /// Restarts one member with a flipped bit in its data. Its directory is emptied afterwards, as
     /// after any damage.
     async fn flipped_bit(&mut self) -> anyhow::Result<()> {
         let id = *self.ids.choose(&mut self.rng).expect("a cluster has members");
         let datadir = self.injector.datadir(id);
         self.injector.cluster.stop_member(id).await?;
         flip_bit(&datadir, &mut self.rng)?;
-        let has_ended = self.watch_beside(id).await?;
-        self.report.ended_by_flip += u64::from(has_ended);
+        let has_exited = self.watch_beside(id).await?;
+        self.report.ended_by_flip += u64::from(has_exited);
         self.injector.wiped.push(id);
         empty(&datadir)?;
         let genesis = self.injector.dir.join("genesis.json");
@@ -259,17 +263,18 @@ impl<'a> Mistakes<'a> {
         self.settle().await.map(drop)
     }
 
-    /// Observes the cluster while a member runs that may exit. Returns whether it has exited.
+    /// Starts a faulty member, which is allowed to exit, and observes the cluster while it runs.
+    /// Returns whether it has exited.
     async fn watch_beside(&mut self, id: u64) -> anyhow::Result<bool> {
-        let before = self.count_in_logs(&[id], PANIC)?;
+        let panics_before = self.count_in_logs(&[id], PANIC)?;
         let abandoned = self.count_in_logs(&[id], ABANDONED)?;
         let mut process = self.injector.cluster.start_unsupervised(id)?;
         self.watch().await?;
-        let has_ended = process.ensure_running().is_err();
+        let has_exited = process.ensure_running().is_err();
         drop(process);
-        self.report.excused_panics += self.count_in_logs(&[id], PANIC)? - before;
+        self.report.excused_panics += self.count_in_logs(&[id], PANIC)? - panics_before;
         self.report.rightly_abandoned += self.count_in_logs(&[id], ABANDONED)? - abandoned;
-        Ok(has_ended)
+        Ok(has_exited)
     }
 
     /// Checks repeatedly that the ready members agree on their blocks, and then waits for a new
@@ -277,8 +282,8 @@ impl<'a> Mistakes<'a> {
     async fn watch(&mut self) -> anyhow::Result<()> {
         self.injector.cluster.wait_for_leader(SETTLED_WITHIN).await?;
         let height = self.injector.cluster.highest_head().await;
-        let until = Instant::now() + WATCHED_FOR;
-        while Instant::now() < until {
+        let deadline = Instant::now() + WATCHED_FOR;
+        while Instant::now() < deadline {
             self.compare_ready().await?;
         }
         self.injector.cluster.wait_for_block_above(height, SETTLED_WITHIN).await
@@ -287,32 +292,33 @@ impl<'a> Mistakes<'a> {
     /// Compares the ready members until all are ready and all voters vote. Returns the time until a
     /// majority was ready.
     async fn settle(&mut self) -> anyhow::Result<Duration> {
-        let start = Instant::now();
+        let started_at = Instant::now();
         let voters = self.ids.len();
         let count = voters + self.replicas.len();
         let mut majority_after = None;
         loop {
             let ready = self.compare_ready().await?;
             if 2 * ready.iter().filter(|(id, _)| self.ids.contains(id)).count() > voters {
-                majority_after.get_or_insert_with(|| start.elapsed());
+                majority_after.get_or_insert_with(|| started_at.elapsed());
             }
-            let is_whole = |(_, status): &(u64, Status)| {
+            let has_full_membership = |(_, status): &(u64, Status)| {
                 let voting = status.members.iter().filter(|member| member.voter).count();
                 (status.members.len(), voting) == (count, voters)
             };
-            let is_settled = ready.len() == count && ready.iter().all(is_whole);
+            let is_settled = ready.len() == count && ready.iter().all(has_full_membership);
             if let Some(time) = majority_after.filter(|_| is_settled) {
                 return Ok(time);
             }
             ensure!(
-                start.elapsed() < SETTLED_WITHIN,
+                started_at.elapsed() < SETTLED_WITHIN,
                 "the cluster did not return to {count} ready members with {voters} voters within {SETTLED_WITHIN:?}; \
                  ready members: {ready:?}"
             );
         }
     }
 
-    /// Compares the members that are ready at the lowest of their heads. Returns their statuses.
+    /// Compares the block hashes of all ready members at the lowest of their heads. Returns their
+    /// statuses.
     async fn compare_ready(&mut self) -> anyhow::Result<Vec<(u64, Status)>> {
         tokio::time::sleep(POLL).await;
         self.injector.cluster.ensure_running()?;
@@ -349,12 +355,12 @@ impl<'a> Mistakes<'a> {
         for tx in generate(&args)?.measured {
             acked.push(self.call(id, "eth_sendRawTransaction", json!([tx.raw])).await?);
         }
-        let until = Instant::now() + SETTLED_WITHIN;
+        let deadline = Instant::now() + SETTLED_WITHIN;
         while self.call::<U64>(id, "eth_getTransactionCount", sender.clone()).await?
             < U64::from(nonce + TX_COUNT)
         {
             ensure!(
-                Instant::now() < until,
+                Instant::now() < deadline,
                 "timed out waiting for the transfers to be included in a block"
             );
             tokio::time::sleep(POLL).await;
@@ -384,7 +390,7 @@ impl<'a> Mistakes<'a> {
     }
 }
 
-/// Flips a bit of a byte that is not zero, in one of the files of log, chain and state.
+/// Flips one bit of a random non-zero byte in a log, chain or state file.
 fn flip_bit(datadir: &Path, rng: &mut SmallRng) -> anyhow::Result<()> {
     let mut folders = vec![datadir.to_owned()];
     let mut files = Vec::new();
@@ -393,7 +399,9 @@ fn flip_bit(datadir: &Path, rng: &mut SmallRng) -> anyhow::Result<()> {
             let path = entry?.path();
             if path.is_dir() && !path.ends_with("evidence") {
                 folders.push(path);
-            } else if folder != datadir && path.extension().is_none_or(|end| end != "lck") {
+            } else if folder != datadir
+                && path.extension().is_none_or(|extension| extension != "lck")
+            {
                 files.push(path);
             }
         }
@@ -404,9 +412,11 @@ fn flip_bit(datadir: &Path, rng: &mut SmallRng) -> anyhow::Result<()> {
         let file = File::options().read(true).write(true).open(&path)?;
         let mut bytes = Vec::new();
         (&file).take(FLIPPED_BYTES_MAX).read_to_end(&mut bytes)?;
-        let used: Vec<_> = (0..bytes.len()).filter(|at| bytes[*at] != 0).collect();
-        if let Some(at) = used.choose(rng).copied() {
-            return Ok(file.write_all_at(&[bytes[at] ^ (1 << rng.random_range(0..8))], at as u64)?);
+        let used: Vec<_> = (0..bytes.len()).filter(|offset| bytes[*offset] != 0).collect();
+        if let Some(offset) = used.choose(rng).copied() {
+            return Ok(
+                file.write_all_at(&[bytes[offset] ^ (1 << rng.random_range(0..8))], offset as u64)?
+            );
         }
     }
     anyhow::bail!("{} contains no data in which to flip a bit", datadir.display())

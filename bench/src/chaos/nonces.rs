@@ -9,14 +9,14 @@ use std::collections::BTreeMap;
 
 const HEIGHTS_PER_REQUEST: usize = 50;
 
-/// The result of the check.
+/// The result of checking that each sender's nonces have no gaps.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct NonceReport {
-    /// Transactions in the chain.
+    /// Number of transactions in the chain.
     pub(crate) nonces: usize,
-    /// Transactions, and accounts on any member, whose nonce does not follow the sender's previous
-    /// one.
+    /// Number of transactions, and of accounts on any member, whose nonce does not follow the
+    /// sender's previous one.
     pub(crate) nonce_gaps: usize,
 }
 
@@ -31,8 +31,8 @@ struct Transaction {
     nonce: U64,
 }
 
-/// Reads the blocks up to `head` from the first member, and the senders' accounts from all. No
-/// transaction follows `head`.
+/// Checks every sender's nonces for gaps. It reads the blocks up to `head` from the first member,
+/// and the senders' accounts from all members. The chain must have no transaction after `head`.
 pub(crate) async fn check(endpoints: &[Endpoint], head: u64) -> anyhow::Result<NonceReport> {
     let mut clients: Vec<_> = endpoints.iter().cloned().map(Client::new).collect();
     let params: Vec<_> = (1..=head).map(|height| json!([U64::from(height), true])).collect();

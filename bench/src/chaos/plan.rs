@@ -1,19 +1,20 @@
-//! The faults of a run and their times: the same for the same seed.
+//! The schedule of faults in a chaos run. The same seed gives the same schedule.
 
 use rand::{Rng, SeedableRng, rngs::SmallRng, seq::SliceRandom};
 use std::{fmt, time::Duration};
 
-/// Sizes of clock jumps, seconds: one that members tolerate, an hour, a month.
+/// Sizes of clock jumps, in seconds: one that members tolerate, an hour, and a month.
 const CLOCK_JUMPS_S: [i64; 3] = [20, 3600, 30 * 86_400];
 
-/// The longest round trip, and the longest flush of a slow disk, milliseconds.
+/// Maximum delay added to a network round trip or a disk flush, in milliseconds.
 const DELAY_MS_MAX: u64 = 200;
-/// Added to a step with a fault that members take seconds to notice.
+/// Extra duration of a step with a fault that members need several seconds to detect.
 const NOTICED_AFTER: Duration = Duration::from_secs(4);
-/// Extra time added to a member's absence, so that the shortened log is cut beyond its position.
+/// Extra time added to a member's absence, so that the short Raft log is compacted past its
+/// position.
 const LOG_CUT_AFTER: Duration = Duration::from_secs(5);
 
-/// A fault. Members are named by their numbers.
+/// A fault that a chaos run injects. Members are identified by their node ids.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
     /// Sends SIGKILL to one member or to all, and restarts them at the end of the step.
@@ -26,20 +27,21 @@ pub(crate) enum Fault {
     /// Sends SIGTERM and restarts the member with its last log file truncated below the persisted
     /// index. The step ends when the member votes again.
     ShortLog { id: u64, kept_percent: u64 },
-    /// SIGKILL to a voter or a replica, then a restart of the leader, whose successor keeps no log
-    /// for that member.
+    /// Kills a voter or a replica and then restarts the leader, so that the next leader retains no
+    /// log entries for the absent member.
     Absence(u64),
-    /// SIGTERM, `db compact`, and a new start. The sealed blocks can be pruned from then on.
+    /// Stops the member with SIGTERM, runs `db compact`, and restarts it. The sealed blocks can be
+    /// pruned from then on.
     Compaction(u64),
-    /// `snapshot save`, and a restore of the backup.
+    /// Saves a backup of the member with `snapshot save`, and restores that backup.
     Backup(u64),
-    /// SIGTERM, and a new start at once.
+    /// Stops the member with SIGTERM and restarts it immediately.
     Restart(u64),
-    /// A restart with the newer program.
+    /// Restarts the member with the newer program.
     Upgrade(u64),
-    /// SIGSTOP.
+    /// Suspends the member with SIGSTOP.
     Pause(u64),
-    /// No byte passes between these members and the others.
+    /// Blocks all traffic between these members and the others.
     Partition(Vec<u64>),
     /// The first member does not reach the second; the other direction is open.
     OneWay(u64, u64),
@@ -49,7 +51,7 @@ pub(crate) enum Fault {
     Delay(u64),
     /// Each flush of the member takes `ms` milliseconds.
     SlowDisk { id: u64, ms: u64 },
-    /// No flush of the member returns.
+    /// Every disk flush of the member blocks.
     HangingDisk(u64),
     /// The member's disk has no space left.
     FullDisk(u64),
@@ -61,15 +63,15 @@ pub(crate) enum Fault {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Step {
     pub(crate) faults: Vec<Fault>,
-    /// Pause after each fault has begun.
+    /// Delay after injecting each fault of the step.
     pub(crate) gap: Duration,
-    /// How long all of them last after that.
+    /// How long the faults stay in effect once all are injected.
     pub(crate) length: Duration,
     /// Time without faults before the next step.
     pub(crate) rest: Duration,
 }
 
-/// An endless sequence of steps.
+/// An endless, seeded sequence of fault injection steps.
 #[derive(Debug)]
 pub(crate) struct Plan {
     rng: SmallRng,
@@ -79,7 +81,7 @@ pub(crate) struct Plan {
     replicas: u64,
     /// Members that still run the older program.
     old_members: Vec<u64>,
-    /// Faults that every second step after the upgrade begins with, so that a short run has each of
+    /// Faults that even a short run must include. After the upgrade, every second step takes one of
     /// them.
     opening: Vec<Fault>,
     step_count: u64,
@@ -88,34 +90,42 @@ pub(crate) struct Plan {
 
 impl Plan {
     /// Creates a plan. With `upgrades`, every second step upgrades a member until all are upgraded.
-    pub(crate) fn new(seed: u64, members: u64, replicas: u64, upgrades: bool) -> Self {
+    pub(crate) fn new(seed: u64, voter_count: u64, replica_count: u64, upgrades: bool) -> Self {
         let mut rng = SmallRng::seed_from_u64(seed);
-        let mut old_members = if upgrades { (1..=members).collect() } else { Vec::new() };
+        let mut old_members = if upgrades { (1..=voter_count).collect() } else { Vec::new() };
         old_members.shuffle(&mut rng);
-        let mut voter = || rng.random_range(1..=members);
+        let mut voter = || rng.random_range(1..=voter_count);
         let mut opening = vec![
-            Fault::Absence(members + 1),
+            Fault::Absence(voter_count + 1),
             Fault::Absence(voter()),
             Fault::ShortLog { id: voter(), kept_percent: 30 },
             Fault::Compaction(voter()),
             Fault::Backup(voter()),
-            Fault::Backup(members + 1),
+            Fault::Backup(voter_count + 1),
         ];
         opening.shuffle(&mut rng);
-        Self { rng, members, replicas, old_members, opening, step_count: 0, has_power_cuts: false }
+        Self {
+            rng,
+            members: voter_count,
+            replicas: replica_count,
+            old_members,
+            opening,
+            step_count: 0,
+            has_power_cuts: false,
+        }
     }
 
-    /// Makes half of the drawn faults power cuts.
+    /// Makes half of the random faults power cuts.
     pub(crate) fn with_power_cuts(self) -> Self {
         Self { has_power_cuts: true, ..self }
     }
 
-    /// Whether a member runs the older program after the steps drawn so far.
+    /// Returns whether any member still runs the older program after the steps generated so far.
     pub(crate) fn is_upgrading(&self) -> bool {
         !self.old_members.is_empty()
     }
 
-    /// Draws one to three faults.
+    /// Returns the next step, which has one to three random faults.
     pub(crate) fn next_step(&mut self) -> Step {
         let is_upgrading = self.is_upgrading();
         let mut faults = Vec::new();
@@ -127,8 +137,8 @@ impl Plan {
         let count = self.rng.random_range(1..=3);
         while faults.len() < count && !faults.iter().any(Fault::comes_alone) {
             let fault = self.draw();
-            let is_early = is_upgrading && fault.needs_upgrade();
-            if !(is_early || faults.iter().any(|other| other.excludes(&fault))) {
+            let is_too_early = is_upgrading && fault.needs_upgrade();
+            if !(is_too_early || faults.iter().any(|other| other.excludes(&fault))) {
                 faults.push(fault);
             }
         }
@@ -138,12 +148,12 @@ impl Plan {
             Fault::Absence(_) => LOG_CUT_AFTER,
             _ => Duration::ZERO,
         };
-        let longer = faults.iter().map(extension).max().unwrap_or_default();
+        let extra_duration = faults.iter().map(extension).max().unwrap_or_default();
         let mut millis = |range| Duration::from_millis(self.rng.random_range(range));
         Step {
             faults,
             gap: millis(0..600),
-            length: millis(300..2500) + longer,
+            length: millis(300..2500) + extra_duration,
             rest: millis(200..1500),
         }
     }
@@ -152,7 +162,7 @@ impl Plan {
         let rng = &mut self.rng;
         let mut ids: Vec<u64> = (1..=self.members).collect();
         ids.shuffle(rng);
-        let any = rng.random_range(1..=self.members + self.replicas);
+        let any_member = rng.random_range(1..=self.members + self.replicas);
         if self.has_power_cuts && rng.random() {
             if rng.random() {
                 ids.truncate(1);
@@ -175,8 +185,8 @@ impl Plan {
             19..21 => Fault::ShortLog { id: ids[0], kept_percent: rng.random_range(0..=50) },
             21..23 => Fault::Absence(ids[0]),
             23..26 => Fault::Absence(self.members + rng.random_range(1..=self.replicas)),
-            26..29 => Fault::Compaction(any),
-            29..32 => Fault::Backup(any),
+            26..29 => Fault::Compaction(any_member),
+            29..32 => Fault::Backup(any_member),
             _ => {
                 let jump_s = CLOCK_JUMPS_S[rng.random_range(0..CLOCK_JUMPS_S.len())];
                 Fault::ClockJump {
@@ -189,7 +199,7 @@ impl Plan {
 }
 
 impl Fault {
-    /// The kind, for counting.
+    /// Returns the name of the fault's kind, under which the report counts it.
     pub(crate) fn kind(&self) -> &'static str {
         match self {
             Self::Crash(ids) if ids.len() > 1 => "crash of all",
@@ -227,8 +237,8 @@ impl Fault {
         }
     }
 
-    /// Whether the fault has a step of its own. With a second one the majority would be gone, or
-    /// there would be no leader to restart.
+    /// Returns whether the fault must be the only one in its step. With a second fault the majority
+    /// would be lost, or there would be no leader to restart.
     fn comes_alone(&self) -> bool {
         matches!(self, Self::Wipe(_) | Self::ShortLog { .. } | Self::Absence(_))
     }
@@ -247,8 +257,8 @@ impl Fault {
             )
     }
 
-    /// Whether two faults cannot share a step: a process has one at a time, and most clocks have to
-    /// stay right.
+    /// Returns whether two faults cannot share a step. A process has only one fault at a time, and
+    /// a majority of the clocks must stay correct.
     fn excludes(&self, other: &Self) -> bool {
         self == other
             || other.comes_alone()

@@ -1,5 +1,6 @@
 //! The network between members: each is reached through a TCP proxy, which can cut or delay its
-//! links to the others. Bytes on a cut link wait, as packets that are lost and sent again do.
+//! links to the others. Bytes on a blocked link are held back, like lost packets that are
+//! retransmitted later.
 
 use anyhow::Context;
 use blockraft_primitives::node_number;
@@ -15,35 +16,36 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-/// Bytes of the greeting that opens a connection between members, and where it holds the dialling
-/// one's id.
+/// Length of the handshake that opens a connection between members.
 const HELLO_BYTES: usize = 52;
+/// Position of the dialling member's Raft id in the handshake.
 const HELLO_ID: std::ops::Range<usize> = 42..50;
 
-/// Reads of up to 64 KiB that may be on their way in one direction of a connection.
+/// Maximum number of chunks, of up to 64 KiB each, that are queued in one direction of a
+/// connection.
 const IN_FLIGHT_COUNT_MAX: usize = 256;
 
-/// The faults of the network.
+/// The network faults that are currently in effect.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Conditions {
     /// Directed pairs of members, `(from, to)`, whose traffic is blocked.
     pub(crate) cut: BTreeSet<(u64, u64)>,
     /// Members whose incoming connections are blocked.
     pub(crate) undialable: BTreeSet<u64>,
-    /// Added to every round trip, half in each direction.
+    /// Delay added to every round trip, half in each direction.
     pub(crate) round_trip: Duration,
 }
 
 /// One direction of a connection.
 #[derive(Clone, Copy, Debug)]
 struct Link {
-    /// Sender and receiver.
+    /// Node ids of the sending and the receiving member.
     pair: (u64, u64),
-    /// The member that was dialled.
+    /// The member that accepted the connection.
     dialled: u64,
 }
 
-/// The proxies of all members. They end when this is dropped.
+/// The proxies of all members. They stop when this is dropped.
 #[derive(Debug)]
 pub(crate) struct Proxies {
     conditions: watch::Sender<Conditions>,
@@ -51,22 +53,31 @@ pub(crate) struct Proxies {
 }
 
 impl Proxies {
-    /// Opens a proxy for each member: number `id` listens at `raft + id - 1` and is reached at
-    /// `proxy + id - 1`.
-    pub(crate) async fn open(count: u16, proxy: u16, raft: u16) -> anyhow::Result<Self> {
-        let (conditions, watched) = watch::channel(Conditions::default());
+    /// Opens a proxy for each member: member `id` listens on `first_raft_port + id - 1`, and its
+    /// proxy on `first_proxy_port + id - 1`.
+    pub(crate) async fn open(
+        count: u16,
+        first_proxy_port: u16,
+        first_raft_port: u16,
+    ) -> anyhow::Result<Self> {
+        let (conditions, receiver) = watch::channel(Conditions::default());
         let mut listeners = JoinSet::new();
         for index in 0..count {
-            let port = proxy + index;
+            let port = first_proxy_port + index;
             let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
             let listener =
                 listener.with_context(|| format!("cannot listen on proxy port {port}"))?;
-            listeners.spawn(listen(listener, u64::from(index) + 1, raft + index, watched.clone()));
+            listeners.spawn(listen(
+                listener,
+                u64::from(index) + 1,
+                first_raft_port + index,
+                receiver.clone(),
+            ));
         }
         Ok(Self { conditions, _listeners: listeners })
     }
 
-    /// Replaces the faults of the network.
+    /// Replaces the network faults that are in effect.
     pub(crate) fn set(&self, conditions: Conditions) {
         self.conditions.send_replace(conditions);
     }
@@ -91,26 +102,26 @@ async fn connect(
     port: u16,
     mut conditions: watch::Receiver<Conditions>,
 ) -> io::Result<()> {
-    let mut hello = [0; HELLO_BYTES];
-    caller.read_exact(&mut hello).await?;
-    let id = u64::from_be_bytes(hello[HELLO_ID].try_into().expect("eight bytes"));
-    let forth = Link { pair: (node_number(id), to), dialled: to };
-    wait_for_link(&mut conditions, forth).await?;
+    let mut handshake = [0; HELLO_BYTES];
+    caller.read_exact(&mut handshake).await?;
+    let id = u64::from_be_bytes(handshake[HELLO_ID].try_into().expect("eight bytes"));
+    let to_member_direction = Link { pair: (node_number(id), to), dialled: to };
+    wait_for_link(&mut conditions, to_member_direction).await?;
     let mut member = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await?;
     caller.set_nodelay(true)?;
     member.set_nodelay(true)?;
-    member.write_all(&hello).await?;
+    member.write_all(&handshake).await?;
     let (from_caller, to_caller) = caller.into_split();
     let (from_member, to_member) = member.into_split();
-    let back = Link { pair: (to, node_number(id)), ..forth };
+    let to_caller_direction = Link { pair: (to, node_number(id)), ..to_member_direction };
     // Close the connection when either direction ends.
     tokio::select! {
-        ended = forward(from_caller, to_member, conditions.clone(), forth) => ended,
-        ended = forward(from_member, to_caller, conditions, back) => ended,
+        result = forward(from_caller, to_member, conditions.clone(), to_member_direction) => result,
+        result = forward(from_member, to_caller, conditions, to_caller_direction) => result,
     }
 }
 
-/// Waits until bytes may pass.
+/// Waits until no fault blocks this direction of a connection.
 async fn wait_for_link(conditions: &mut watch::Receiver<Conditions>, link: Link) -> io::Result<()> {
     let is_open =
         |now: &Conditions| !now.cut.contains(&link.pair) && !now.undialable.contains(&link.dialled);
@@ -125,14 +136,14 @@ async fn forward(
     mut conditions: watch::Receiver<Conditions>,
     link: Link,
 ) -> io::Result<()> {
-    let (sent, mut in_flight) = mpsc::channel(IN_FLIGHT_COUNT_MAX);
+    let (chunk_sender, mut in_flight) = mpsc::channel(IN_FLIGHT_COUNT_MAX);
     let delays = conditions.clone();
     let read = async move {
         let mut buffer = vec![0; 64 * 1024];
         loop {
             let len = from.read(&mut buffer).await?;
             let due = Instant::now() + delays.borrow().round_trip / 2;
-            if len == 0 || sent.send((due, buffer[..len].to_vec())).await.is_err() {
+            if len == 0 || chunk_sender.send((due, buffer[..len].to_vec())).await.is_err() {
                 return io::Result::Ok(());
             }
         }

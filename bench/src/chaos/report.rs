@@ -1,4 +1,4 @@
-//! The result of a run of faults.
+//! The report of a chaos run.
 
 use super::{
     backups::BackupReport, comparison::ComparisonReport, features::Features, history::ReadReport,
@@ -12,18 +12,18 @@ use blockraft_primitives::limits::CLOCK_OFFSET_MS_MAX;
 use serde::Serialize;
 use std::{collections::BTreeMap, fmt, time::Duration};
 
-/// The text by which a panic shows in a member's log.
+/// The text that marks a panic in a member's log file.
 pub(crate) const PANIC: &str = "panicked at";
-/// The text that a member logs when a majority has condemned its chain.
+/// The text that a member logs when it abandons its chain because a majority has a different one.
 pub(crate) const ABANDONED: &str = "this node's chain is not the cluster's";
 /// The time after the last fault in which a majority of the voters must be ready.
 const MAJORITY_READY_WITHIN: Duration = Duration::from_secs(15);
 
-/// The whole run.
+/// The results of a whole chaos run.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Chaos {
-    /// Repeats the plan of faults.
+    /// The seed that reproduces the fault plan.
     pub(crate) seed: u64,
     pub(crate) features: Features,
     /// Kinds of faults that were not possible, each with the reason.
@@ -51,15 +51,16 @@ pub(crate) struct Chaos {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct EndReport {
     /// The time from the end of the last fault under load until a majority of the voters was ready,
-    /// milliseconds.
+    /// in milliseconds.
     pub(crate) majority_ready_ms: f64,
     /// Whether the archive replica serves block 1.
     pub(crate) archive_has_block_one: bool,
-    /// Panics of members that run this release on an undamaged directory.
+    /// Number of panics of members that run this release on an undamaged directory.
     pub(crate) panics: usize,
-    /// Chains that were abandoned although they were undamaged and agreed with a majority.
+    /// Number of chains that were abandoned although they were undamaged and agreed with a
+    /// majority.
     pub(crate) healthy_abandoned: usize,
-    /// State transfers that members completed.
+    /// Number of state transfers that members completed.
     pub(crate) transfers: usize,
 }
 
@@ -68,28 +69,29 @@ pub(crate) struct EndReport {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct MistakeReport {
     pub(crate) reverts: u64,
-    /// Reverts that the leader refused, because its history was too short.
+    /// Number of chain reverts that the leader refused, because its state history was too short.
     pub(crate) refused_reverts: u64,
     pub(crate) older_directories: u64,
     pub(crate) earlier_releases: u64,
     pub(crate) flipped_bits: u64,
-    /// Members that ended after a flipped bit.
+    /// Number of members that exited after a bit was flipped in their data.
     pub(crate) ended_by_flip: u64,
-    /// Transactions that were acknowledged before a directory came back older.
+    /// Number of transactions acknowledged before a data directory was replaced by an outdated
+    /// copy.
     pub(crate) acked_before_older: u64,
-    /// Transactions that were acknowledged before such a rollback, and that the cluster no longer
-    /// has.
+    /// Number of acknowledged transactions that the cluster lost because a data directory was
+    /// replaced by an outdated copy.
     pub(crate) lost_to_older: u64,
-    /// Lost transactions that are in no member's evidence folder.
+    /// Number of lost transactions that are in no member's evidence folder.
     pub(crate) lost_without_evidence: u64,
-    /// Panics of members with a flipped bit or an earlier release, which may end that way.
+    /// Number of tolerated panics: those of members with a flipped bit or an earlier release.
     pub(crate) excused_panics: usize,
-    /// Chains that were abandoned by members with a flipped bit, an earlier release, or blocks that
-    /// the majority had lost.
+    /// Number of chains that were abandoned by members with a flipped bit, an earlier release, or
+    /// blocks that the majority had lost.
     pub(crate) rightly_abandoned: usize,
-    /// Comparisons of two or more ready members.
+    /// Number of block hash comparisons between two or more ready members.
     pub(crate) ready_comparisons: u64,
-    /// Comparisons in which ready members had two hashes at one height.
+    /// Number of comparisons in which ready members had two hashes at one height.
     pub(crate) ready_with_two_hashes: u64,
 }
 
@@ -97,22 +99,22 @@ pub(crate) struct MistakeReport {
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct FaultReport {
-    /// Faults by kind.
+    /// Number of injected faults of each kind.
     faults: BTreeMap<&'static str, usize>,
-    /// Faults that were in effect together with another.
+    /// Number of faults that were in effect together with another.
     concurrent_faults: usize,
-    /// The longest time from the end of a step to the next block, milliseconds.
+    /// The longest time from the end of a step to the next block, in milliseconds.
     recovered_ms: f64,
 }
 
 impl FaultReport {
-    /// Counts a step, after which the next block took `recovery`.
-    pub(crate) fn add(&mut self, step: &Step, recovery: Duration) {
+    /// Records the faults of a step, and the time from its end to the next block.
+    pub(crate) fn add(&mut self, step: &Step, time_to_next_block: Duration) {
         for fault in &step.faults {
             *self.faults.entry(fault.kind()).or_default() += 1;
             self.concurrent_faults += usize::from(step.faults.len() > 1);
         }
-        self.recovered_ms = self.recovered_ms.max(recovery.as_secs_f64() * 1e3);
+        self.recovered_ms = self.recovered_ms.max(time_to_next_block.as_secs_f64() * 1e3);
     }
 }
 

@@ -16,7 +16,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The longest time between the start of a take-over and the leader's death. A take-over takes a
+/// Maximum delay between starting a take-over and killing the leader. A take-over takes a
 /// little longer.
 const KILL_DELAY_MS_MAX: u64 = 3500;
 
@@ -38,8 +38,9 @@ impl Upstream {
         Ok(Self { node: launcher.launch(&dir.join("upstream.log")).await? })
     }
 
-    /// Stops the blocks, kills the leader during a take-over, and repeats the command until the
-    /// cluster makes blocks.
+    /// Makes the cluster take over the followed chain despite a leader crash. It stops the
+    /// upstream's block production, kills the leader during `blockraft take-over`, and repeats that
+    /// command until the cluster produces its own blocks.
     pub(crate) async fn hand_over(self, injector: &mut Injector, seed: u64) -> anyhow::Result<()> {
         let mut client = Client::new(self.node.client.endpoint().clone());
         let _: Value = client.call("evm_setAutomine", json!([false])).await?;
@@ -55,10 +56,10 @@ impl Upstream {
         let delay_ms = seed.wrapping_mul(397) % KILL_DELAY_MS_MAX;
         tokio::time::sleep(Duration::from_millis(delay_ms)).await;
         cluster.kill_member(leader)?;
-        let until = Instant::now() + 2 * SETTLED_WITHIN;
+        let deadline = Instant::now() + 2 * SETTLED_WITHIN;
         while !attempt.wait(SETTLED_WITHIN).await? && !is_taken_over(&mut archive).await {
             ensure!(
-                Instant::now() < until,
+                Instant::now() < deadline,
                 "`blockraft take-over` of the followed chain failed; see take-over.log"
             );
             attempt = Process::start(&mut command, &log)?;

@@ -1,5 +1,5 @@
-//! Blocks of Amsterdam: the cost of the block access list when a block is built, and its gain when
-//! one is imported. Both include the state root.
+//! Measures the cost of Amsterdam's block access list when a block is built, and its benefit when
+//! one is imported. Both measurements include computing the state root.
 
 use super::{
     report::Report,
@@ -17,40 +17,40 @@ use blockraft_trie::StateTrie;
 use nix::time::ClockId;
 use rayon::ThreadPoolBuilder;
 
-/// Threads of both sides.
+/// Number of threads in every measurement.
 const THREADS: usize = 2;
 
 /// Runs the building and import measurements.
 pub(super) fn measure(repeats: usize, report: &mut Report) -> anyhow::Result<()> {
     let pool = ThreadPoolBuilder::new().num_threads(THREADS).build()?;
     pool.install(|| {
-        let world = World::new()?;
+        let builder = World::new()?;
         let mut trie = StateTrie::new();
-        trie.update(&whole_state(&world));
+        trie.update(&whole_state(&builder));
         trie.root();
-        measure_building(&world, &trie, repeats, report)?;
-        measure_import(world.amsterdam()?, &trie, repeats, report)
+        measure_building(&builder, &trie, repeats, report)?;
+        measure_import(builder.amsterdam()?, &trie, repeats, report)
     })
 }
 
-/// Measures block building for identical transactions under the rules of both forks.
+/// Measures block building for identical transactions under the Osaka and the Amsterdam hardfork.
 fn measure_building(
-    world: &World,
+    builder: &World,
     trie: &StateTrie,
     repeats: usize,
     report: &mut Report,
 ) -> anyhow::Result<()> {
-    let later = world.clone().amsterdam()?;
+    let amsterdam_world = builder.clone().amsterdam()?;
     let kinds: [fn(World) -> anyhow::Result<Workload>; 3] =
         [World::transfers, World::token_transfers, World::swaps];
     for kind in kinds {
-        let [osaka, amsterdam] = [kind(world.clone())?, kind(later.clone())?];
+        let [osaka, amsterdam] = [kind(builder.clone())?, kind(amsterdam_world.clone())?];
         let mut ratios = Vec::new();
         for repetition in 0..=repeats {
-            let before = building_time(&osaka, trie)?;
-            let after = building_time(&amsterdam, trie)?;
+            let osaka_seconds = building_time(&osaka, trie)?;
+            let amsterdam_seconds = building_time(&amsterdam, trie)?;
             if repetition > 0 {
-                ratios.push(after / before);
+                ratios.push(amsterdam_seconds / osaka_seconds);
             }
         }
         let what = format!("2 threads, building by Amsterdam's rules over Osaka's: {}", osaka.name);
@@ -60,7 +60,7 @@ fn measure_building(
     Ok(())
 }
 
-/// Seconds that building the workload's block takes, on a state with this trie.
+/// Returns the seconds needed to build the workload's block and compute its state root with `trie`.
 fn building_time(workload: &Workload, trie: &StateTrie) -> anyhow::Result<f64> {
     let input = BuildInput {
         spec: &workload.spec,
@@ -83,7 +83,7 @@ fn building_time(workload: &Workload, trie: &StateTrie) -> anyhow::Result<f64> {
 
 /// Measures executing and hashing identical blocks with and without their access lists.
 fn measure_import(
-    world: World,
+    builder: World,
     trie: &StateTrie,
     repeats: usize,
     report: &mut Report,
@@ -91,8 +91,8 @@ fn measure_import(
     let kinds: [fn(World) -> anyhow::Result<Workload>; 4] =
         [World::transfers, World::token_transfers, World::swaps, World::mix];
     for kind in kinds {
-        let workload = kind(world.clone())?;
-        let list = workload
+        let workload = kind(builder.clone())?;
+        let bal = workload
             .access_list
             .as_ref()
             .context("the Amsterdam block has no block access list")?;
@@ -100,34 +100,34 @@ fn measure_import(
         for repetition in 0..=repeats {
             let input = workload.input();
             let state = &workload.state;
-            let mut own = trie.clone();
+            let mut trie_copy = trie.clone();
             let start = seconds(ClockId::CLOCK_MONOTONIC);
             let block = execute(&input, state, ExecutionOptions::threads(THREADS))?.block;
-            own.update(&block.diff);
-            let root = own.root();
-            let without = seconds(ClockId::CLOCK_MONOTONIC) - start;
+            trie_copy.update(&block.diff);
+            let root = trie_copy.root();
+            let seconds_without_bal = seconds(ClockId::CLOCK_MONOTONIC) - start;
 
-            let mut own = trie.clone();
+            let mut trie_copy = trie.clone();
             let start = seconds(ClockId::CLOCK_MONOTONIC);
-            let listed = ListedBlock::read(input, list, state, None)?.context(
+            let bal_block = ListedBlock::read(input, bal, state, None)?.context(
                 "cannot benchmark execution from a block access list: the engine declined to use the generated \
                  block's list",
             )?;
-            let (by_list, root_by_list) = rayon::join(
-                || listed.execute(),
+            let (block_from_bal, root_from_bal) = rayon::join(
+                || bal_block.execute(),
                 || {
-                    own.update(listed.diff());
-                    own.root()
+                    trie_copy.update(bal_block.diff());
+                    trie_copy.root()
                 },
             );
-            let with = seconds(ClockId::CLOCK_MONOTONIC) - start;
+            let seconds_with_bal = seconds(ClockId::CLOCK_MONOTONIC) - start;
             ensure!(
-                by_list.as_ref() == Some(&block) && root_by_list == root,
+                block_from_bal.as_ref() == Some(&block) && root_from_bal == root,
                 "executing the Amsterdam block from its block access list gave a different block or state root than \
                  executing it without the list"
             );
             if repetition > 0 {
-                ratios.push(without / with);
+                ratios.push(seconds_without_bal / seconds_with_bal);
             }
         }
         let name = workload.name;
@@ -138,9 +138,9 @@ fn measure_import(
     Ok(())
 }
 
-/// The whole state as a diff.
-fn whole_state(world: &World) -> StateDiff {
-    let state = world.state();
+/// Returns the whole state as a diff from the empty state.
+fn whole_state(builder: &World) -> StateDiff {
+    let state = builder.state();
     let account = |(address, account): (&_, &_)| {
         let slots = state.storage.get(address).into_iter().flatten();
         let mut storage: Vec<_> =

@@ -59,9 +59,9 @@ pub(super) fn measure(args: &EngineArgs, report: &mut Report) -> anyhow::Result<
     result
 }
 
-fn unpack(pack: &Path) -> anyhow::Result<PathBuf> {
+fn unpack(archive: &Path) -> anyhow::Result<PathBuf> {
     let folder = std::env::temp_dir().join(format!("blockraft-blocks-{}", std::process::id()));
-    tar::Archive::new(zstd::Decoder::new(File::open(pack)?)?).unpack(&folder)?;
+    tar::Archive::new(zstd::Decoder::new(File::open(archive)?)?).unpack(&folder)?;
     Ok(folder)
 }
 

@@ -4,7 +4,7 @@ use crate::{bounds::Bounds, stats::Spread, table::TableLayout};
 use serde::Serialize;
 use std::fmt;
 
-/// One row of the table.
+/// One measurement in the engine benchmark's report.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Row {
@@ -22,7 +22,7 @@ pub(crate) struct Row {
     holds: bool,
 }
 
-/// The table.
+/// The results of the engine benchmark, printed as a table.
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct Report {
     rows: Vec<Row>,
@@ -43,7 +43,7 @@ impl Report {
         self.rows.push(Row { what, spread, unit, detail, bounds, holds });
     }
 
-    /// The rows of which something must hold.
+    /// Returns the rows that have a required bound.
     pub(crate) fn rows_with_bounds(&self) -> impl Iterator<Item = &Row> {
         self.rows.iter().filter(|row| row.bounds.must.is_some())
     }

@@ -1,4 +1,4 @@
-//! The rows on made workloads.
+//! Measurements of the execution engine on synthetic blocks.
 
 use super::{
     report::Report,
@@ -23,10 +23,10 @@ use nix::time::ClockId;
 use rayon::{ThreadPool, ThreadPoolBuilder};
 use std::sync::OnceLock;
 
-/// CPU time of this thread.
+/// The clock that measures the calling thread's CPU time.
 const THREAD: ClockId = ClockId::CLOCK_THREAD_CPUTIME_ID;
 
-/// Executors whose outcomes a leader gets.
+/// Number of simulated remote executors whose outcomes the leader receives.
 const EXECUTORS: usize = 4;
 
 /// Runs a function and returns its time in seconds.
@@ -40,22 +40,22 @@ fn cpu<T>(run: impl FnOnce() -> T) -> (f64, T) {
     measure_seconds(ClockId::CLOCK_THREAD_CPUTIME_ID, run)
 }
 
-/// Seconds of several runs of one thing.
+/// The durations of the repetitions of one measurement, in seconds.
 #[derive(Debug, Default)]
 struct Times(Vec<f64>);
 
 impl Times {
     fn over(&self, other: &Self) -> Spread {
-        Spread::of(self.0.iter().zip(&other.0).map(|(mine, other)| mine / other))
+        Spread::of(self.0.iter().zip(&other.0).map(|(seconds, other)| seconds / other))
     }
 
-    /// Median, microseconds a transaction.
+    /// Returns the median duration per transaction, in microseconds.
     fn micros_each(&self, workload: &Workload) -> f64 {
         Spread::of(self.0.iter().copied()).value * 1e6 / workload.len() as f64
     }
 }
 
-/// A workload and what both sides need beside it.
+/// A block to execute, with the state and EVM environment that the baseline loop needs.
 struct Bench {
     workload: Workload,
     database: PlainState,
@@ -69,7 +69,7 @@ impl Bench {
         Self { workload, database, env }
     }
 
-    /// The plain loop on a fresh database.
+    /// Times the baseline revm loop on a fresh copy of the state, in seconds.
     fn plain(&self, clock: ClockId) -> anyhow::Result<f64> {
         let Workload { transactions, receipts: expected, .. } = &self.workload;
         let mut database = self.database.clone();
@@ -78,7 +78,7 @@ impl Bench {
         Ok(time)
     }
 
-    /// Times the plain loop plus the post-processing that every node needs: receipts root, bloom
+    /// Times the baseline loop plus the post-processing that every node needs: receipts root, bloom
     /// and state diff. Like the engine, it runs on the caller's pool.
     fn plain_block(&self, clock: ClockId) -> anyhow::Result<f64> {
         let Workload { transactions, receipts: expected, header, .. } = &self.workload;
@@ -102,7 +102,7 @@ impl Bench {
         Ok(time)
     }
 
-    /// Times two independent plain loops in parallel, each on half of the block. This is not a
+    /// Times two independent baseline loops in parallel, each on half of the block. This is not a
     /// valid execution, but gives an upper bound for two threads on this machine.
     fn plain_halves(&self) -> anyhow::Result<f64> {
         let Workload { transactions, receipts, .. } = &self.workload;
@@ -139,8 +139,8 @@ impl Bench {
         Ok((time, result?))
     }
 
-    /// CPU seconds of the engine on one thread until all outcomes are merged, and of the whole
-    /// block.
+    /// Runs the engine on one thread. Returns its CPU seconds until all outcomes are merged, and
+    /// for the whole block.
     fn measure_commit(&self, outcomes: Vec<(usize, Outcome)>) -> anyhow::Result<(f64, f64)> {
         let count = outcomes.iter().filter(|(index, _)| *index < self.workload.len()).count();
         let state = TimedState { state: &self.workload.state, after: OnceLock::new() };
@@ -149,10 +149,10 @@ impl Bench {
         let start = seconds(THREAD);
         let result = execute(&self.workload.input(), &state, options)?;
         let whole = seconds(THREAD) - start;
-        let kept = result.remote_outcomes_kept;
+        let reused = result.remote_outcomes_kept;
         ensure!(
-            kept == count,
-            "cannot time the merging of execution results: the engine reused {kept} of the {count} precomputed \
+            reused == count,
+            "cannot time the merging of execution results: the engine reused {reused} of the {count} precomputed \
              results, but must reuse all"
         );
         ensure!(
@@ -166,7 +166,8 @@ impl Bench {
         Ok((after - start, whole))
     }
 
-    /// Outcomes of executors that have these shares of the block.
+    /// Executes each share of the block separately, as a remote executor would, and returns all
+    /// outcomes.
     fn outcomes(&self, shares: &[Vec<usize>]) -> anyhow::Result<Vec<(usize, Outcome)>> {
         let input = self.workload.input();
         let state = &self.workload.state;
@@ -177,10 +178,11 @@ impl Bench {
         Ok(outcomes)
     }
 
-    /// Transactions dealt out one by one: the worst way to share conflicting ones.
+    /// Assigns transactions to executors round-robin, which is the worst case for conflicting
+    /// transactions.
     fn round_robin_shares(&self) -> Vec<Vec<usize>> {
-        let mine = |executor| (executor..self.workload.len()).step_by(EXECUTORS).collect();
-        (0..EXECUTORS).map(mine).collect()
+        let share = |executor| (executor..self.workload.len()).step_by(EXECUTORS).collect();
+        (0..EXECUTORS).map(share).collect()
     }
 }
 
@@ -216,18 +218,19 @@ fn pool(threads: usize) -> anyhow::Result<ThreadPool> {
     Ok(ThreadPoolBuilder::new().num_threads(threads).build()?)
 }
 
-/// Measures one thread that records reads and writes, as an executor does, against the plain loop.
+/// Measures one thread that records reads and writes, as an executor does, against the baseline
+/// loop.
 pub(super) fn measure_tracking(repeats: usize, report: &mut Report) -> anyhow::Result<()> {
     // Use a single thread, because only that thread's CPU time is measured.
     pool(1)?.install(|| traced_on_one_thread(repeats, report))
 }
 
 fn traced_on_one_thread(repeats: usize, report: &mut Report) -> anyhow::Result<()> {
-    let world = World::new()?;
+    let builder = World::new()?;
     let kinds = [
-        (world.clone().transfers()?, at_most(1.5, 1.0)),
-        (world.clone().token_transfers()?, at_most(1.1, 1.04)),
-        (world.swaps()?, at_most(1.25, 1.1)),
+        (builder.clone().transfers()?, at_most(1.5, 1.0)),
+        (builder.clone().token_transfers()?, at_most(1.1, 1.04)),
+        (builder.swaps()?, at_most(1.25, 1.1)),
     ];
     for (workload, bounds) in kinds {
         let bench = Bench::new(workload);
@@ -235,7 +238,7 @@ fn traced_on_one_thread(repeats: usize, report: &mut Report) -> anyhow::Result<(
         let input = workload.input();
         let state = &workload.state;
         let all: Vec<usize> = (0..workload.len()).collect();
-        let [mut plain, mut traced, mut encoded] = [const { Times(Vec::new()) }; 3];
+        let [mut plain, mut tracked, mut encoded] = [const { Times(Vec::new()) }; 3];
         let [mut with_roots, mut whole, mut serial] = [const { Times(Vec::new()) }; 3];
         for repetition in 0..=repeats {
             let times = [
@@ -271,16 +274,16 @@ fn traced_on_one_thread(repeats: usize, report: &mut Report) -> anyhow::Result<(
                 encoded.0.clear();
                 continue;
             }
-            let sinks = [&mut plain, &mut traced, &mut with_roots, &mut whole, &mut serial];
+            let sinks = [&mut plain, &mut tracked, &mut with_roots, &mut whole, &mut serial];
             sinks.into_iter().zip(times).for_each(|(sink, time)| sink.0.push(time));
         }
         let name = workload.name;
         let gas = workload.header.gas_used as usize / workload.len();
         let us = |times: &Times| format!("{:.2} µs", times.micros_each(workload));
-        let detail = format!("{} to {}, {gas} gas", us(&plain), us(&traced));
+        let detail = format!("{} to {}, {gas} gas", us(&plain), us(&tracked));
         report.add(
             format!("1 thread, traced, CPU against plain loop: {name}"),
-            traced.over(&plain),
+            tracked.over(&plain),
             "x",
             detail,
             bounds,
@@ -298,7 +301,7 @@ fn traced_on_one_thread(repeats: usize, report: &mut Report) -> anyhow::Result<(
     Ok(())
 }
 
-/// Returns the ratio of the plain loop's wall time to the engine's, over alternating runs.
+/// Returns the ratio of the baseline loop's wall time to the engine's, over alternating runs.
 fn speed_up(
     bench: &Bench,
     repeats: usize,
@@ -307,35 +310,35 @@ fn speed_up(
 ) -> anyhow::Result<(Spread, String, usize)> {
     let pool = pool(threads)?;
     let [mut plain, mut engine] = [const { Times(Vec::new()) }; 2];
-    let mut again = 0;
+    let mut reexecuted = 0;
     for repetition in 0..=repeats {
-        let one = pool.install(|| bench.plain_block(ClockId::CLOCK_MONOTONIC))?;
+        let baseline_seconds = pool.install(|| bench.plain_block(ClockId::CLOCK_MONOTONIC))?;
         let outcomes = outcomes.to_vec();
-        let (other, result) =
+        let (engine_seconds, result) =
             pool.install(|| bench.engine(outcomes, threads, ClockId::CLOCK_MONOTONIC))?;
         ensure!(
             result.block.receipts == bench.workload.receipts,
             "the engine's receipts differ from the expected receipts"
         );
         if repetition > 0 {
-            plain.0.push(one);
-            engine.0.push(other);
-            again += result.executed_again;
+            plain.0.push(baseline_seconds);
+            engine.0.push(engine_seconds);
+            reexecuted += result.executed_again;
         }
     }
     let us = |times: &Times| format!("{:.2} µs", times.micros_each(&bench.workload));
-    let again = again / repeats;
-    let detail = format!("{} to {}, {again} run again", us(&plain), us(&engine));
-    Ok((plain.over(&engine), detail, again))
+    let reexecuted = reexecuted / repeats;
+    let detail = format!("{} to {}, {reexecuted} run again", us(&plain), us(&engine));
+    Ok((plain.over(&engine), detail, reexecuted))
 }
 
-/// Two threads on work that does not conflict.
+/// Measures two threads on transactions that do not conflict.
 pub(super) fn threads(repeats: usize, report: &mut Report) -> anyhow::Result<()> {
-    let world = World::new()?;
+    let builder = World::new()?;
     let kinds = [
-        (world.clone().token_transfers()?, at_least(1.6, 1.85)),
-        (world.clone().swaps()?, at_least(1.6, 1.85)),
-        (world.transfers()?, at_least(0.95, 1.0)),
+        (builder.clone().token_transfers()?, at_least(1.6, 1.85)),
+        (builder.clone().swaps()?, at_least(1.6, 1.85)),
+        (builder.transfers()?, at_least(0.95, 1.0)),
     ];
     for (workload, bounds) in kinds {
         let bench = Bench::new(workload);
@@ -346,11 +349,11 @@ pub(super) fn threads(repeats: usize, report: &mut Report) -> anyhow::Result<()>
         );
         report.add(what, spread, "x", detail, bounds);
         let [mut plain, mut halves, mut serial] = [const { Times(Vec::new()) }; 3];
-        let alone = pool(1)?;
+        let single_thread_pool = pool(1)?;
         let pool = pool(2)?;
         for repetition in 0..=repeats {
             let times = [
-                alone.install(|| bench.plain_block(ClockId::CLOCK_MONOTONIC))?,
+                single_thread_pool.install(|| bench.plain_block(ClockId::CLOCK_MONOTONIC))?,
                 pool.install(|| bench.plain_block(ClockId::CLOCK_MONOTONIC))?,
                 pool.install(|| bench.plain_halves())?,
             ];
@@ -386,8 +389,8 @@ fn measure_round_robin(bench: &Bench, repeats: usize, report: &mut Report) -> an
 
 /// Measures a block in which all calls conflict: parallel execution can neither gain nor lose.
 pub(super) fn hot(repeats: usize, report: &mut Report) -> anyhow::Result<()> {
-    let world = World::new()?;
-    let bench = Bench::new(world.clone().hot_swaps()?);
+    let builder = World::new()?;
+    let bench = Bench::new(builder.clone().hot_swaps()?);
     for threads in [1, 2, 4] {
         let (spread, detail, _) = speed_up(&bench, repeats, threads, &[])?;
         let what = format!("one hot pool, {threads} threads, wall, plain loop over engine");
@@ -395,8 +398,8 @@ pub(super) fn hot(repeats: usize, report: &mut Report) -> anyhow::Result<()> {
     }
     measure_round_robin(&bench, repeats, report)?;
     let kinds = [("ERC-20 to one receiver", 1), ("ERC-20, one of 21 to one receiver", 21)];
-    for (name, every) in kinds {
-        let bench = Bench::new(world.clone().token_deposits(name, every)?);
+    for (name, interval) in kinds {
+        let bench = Bench::new(builder.clone().token_deposits(name, interval)?);
         measure_round_robin(&bench, repeats, report)?;
     }
     Ok(())
@@ -412,36 +415,37 @@ pub(super) fn outcomes(repeats: usize, report: &mut Report) -> anyhow::Result<()
 }
 
 fn outcomes_on_one_thread(repeats: usize, report: &mut Report) -> anyhow::Result<()> {
-    let world = World::new()?;
-    let empty = Bench::new(world.clone().empty()?);
+    let builder = World::new()?;
+    let empty = Bench::new(builder.clone().empty()?);
     let kinds = [
-        (world.clone().transfers()?, at_most(0.3, 0.1)),
-        (world.clone().token_transfers()?, at_most(0.3, 0.1)),
-        (world.swaps()?, at_most(0.8, 0.3)),
+        (builder.clone().transfers()?, at_most(0.3, 0.1)),
+        (builder.clone().token_transfers()?, at_most(0.3, 0.1)),
+        (builder.swaps()?, at_most(0.8, 0.3)),
     ];
     for (workload, bounds) in kinds {
         let bench = Bench::new(workload);
         let workload = &bench.workload;
         let outcomes = bench.outcomes(&bench.round_robin_shares())?;
-        let sent = encode_outcomes(&outcomes);
-        let [mut merging, mut drawing, mut decoding] = [const { Vec::new() }; 3];
+        let encoded = encode_outcomes(&outcomes);
+        let [mut merging, mut diff_building, mut decoding] = [const { Vec::new() }; 3];
         let [mut all, mut roots, mut system] = [const { Times(Vec::new()) }; 3];
         for repetition in 0..=repeats {
             let (merged, whole) = bench.measure_commit(outcomes.clone())?;
             let receipts: &[Receipt] = &workload.receipts;
             let (hashing, _) = cpu(|| receipts_root_and_bloom(&workload.transactions, receipts));
-            // An outcome that is not of the empty block, so that it has a committer, too.
+            // Pass the empty block an outcome of another block, so that it also sets up a
+            // committer.
             let (calls, calls_whole) = empty.measure_commit(outcomes[..1].to_vec())?;
-            let (read, decoded) = cpu(|| decode_outcomes(&sent));
+            let (decode_seconds, decoded) = cpu(|| decode_outcomes(&encoded));
             ensure!(
                 decoded?.len() == outcomes.len(),
                 "the number of execution results changed after encoding and decoding"
             );
             if repetition > 0 {
-                let each = |seconds: f64| seconds * 1e6 / workload.len() as f64;
-                decoding.push(each(read));
-                merging.push(each(merged - calls));
-                drawing.push(each(whole - merged - hashing - (calls_whole - calls)));
+                let us_per_tx = |seconds: f64| seconds * 1e6 / workload.len() as f64;
+                decoding.push(us_per_tx(decode_seconds));
+                merging.push(us_per_tx(merged - calls));
+                diff_building.push(us_per_tx(whole - merged - hashing - (calls_whole - calls)));
                 all.0.push(whole);
                 roots.0.push(hashing);
                 system.0.push(calls_whole);
@@ -457,9 +461,9 @@ fn outcomes_on_one_thread(repeats: usize, report: &mut Report) -> anyhow::Result
         let what = format!("validation and merge of seeds, per transaction: {}", workload.name);
         report.add(what, Spread::of_absolute(merging), " µs", detail, bounds);
         let what = format!("the net change drawn up after that: {}", workload.name);
-        report.add(what, Spread::of(drawing), " µs", String::new(), FREE);
+        report.add(what, Spread::of(diff_building), " µs", String::new(), FREE);
         let what = format!("outcomes decoded before that, per transaction: {}", workload.name);
-        let detail = format!("{} bytes", sent.len() / workload.len());
+        let detail = format!("{} bytes", encoded.len() / workload.len());
         report.add(what, Spread::of_absolute(decoding), " µs", detail, FREE);
     }
     Ok(())
@@ -470,13 +474,13 @@ pub(super) fn mix(repeats: usize, report: &mut Report) -> anyhow::Result<()> {
     let bench = Bench::new(World::new()?.mix()?);
     let count = bench.workload.len() as f64;
     let pool = pool(2)?;
-    let mut again = Vec::new();
+    let mut reexecuted = Vec::new();
     for _ in 0..repeats {
         let (_, result) = pool.install(|| bench.engine(Vec::new(), 2, ClockId::CLOCK_MONOTONIC))?;
-        again.push(result.executed_again as f64 * 100.0 / count);
+        reexecuted.push(result.executed_again as f64 * 100.0 / count);
     }
     let detail = format!("of {count} transactions");
-    let spread = Spread::of(again);
+    let spread = Spread::of(reexecuted);
     report.add(
         "run more than once, 30 % hot mix, 2 threads",
         spread,
@@ -487,9 +491,9 @@ pub(super) fn mix(repeats: usize, report: &mut Report) -> anyhow::Result<()> {
     let shares = bench.workload.shares(EXECUTORS);
     let largest = shares.iter().map(Vec::len).max().unwrap_or_default();
     let outcomes = bench.outcomes(&shares)?;
-    let (_, _, again) = speed_up(&bench, 1, 2, &outcomes)?;
+    let (_, _, reexecuted) = speed_up(&bench, 1, 2, &outcomes)?;
     let what = format!("run more than once, 30 % hot mix, {EXECUTORS} executors by callee");
-    let spread = Spread::of([again as f64 * 100.0 / count]);
+    let spread = Spread::of([reexecuted as f64 * 100.0 / count]);
     let detail = format!("the largest share is {largest}");
     report.add(what, spread, " %", detail, at_most(5.0, 2.0));
     let (spread, detail, _) = speed_up(&bench, repeats, 2, &[])?;
@@ -503,7 +507,7 @@ pub(super) fn mix(repeats: usize, report: &mut Report) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Signatures that calls carry, on one thread.
+/// Measures calls of the `ecrecover` precompile on one thread.
 pub(super) fn recoveries(repeats: usize, report: &mut Report) -> anyhow::Result<()> {
     ThreadPoolBuilder::new().num_threads(1).build()?.install(|| {
         let bench = Bench::new(World::new()?.recoveries()?);
@@ -513,9 +517,10 @@ pub(super) fn recoveries(repeats: usize, report: &mut Report) -> anyhow::Result<
             plain.0.push(bench.plain_block(THREAD)?);
             engine.0.push(bench.engine(Vec::new(), 1, THREAD)?.0);
         }
-        let [alone, together] = [&plain, &engine].map(|times| times.micros_each(&bench.workload));
+        let [baseline_us, engine_us] =
+            [&plain, &engine].map(|times| times.micros_each(&bench.workload));
         let what = "1 thread, plain loop over engine: calls of ecrecover".to_owned();
-        let detail = format!("{together:.1} us each instead of {alone:.1}");
+        let detail = format!("{engine_us:.1} us each instead of {baseline_us:.1}");
         report.add(what, plain.over(&engine), "x", detail, FREE);
         Ok(())
     })

@@ -1,5 +1,5 @@
-//! Blocks to measure with, on a state that transactions made: tokens, pools, and accounts with
-//! funds.
+//! Synthetic blocks for the engine benchmark. They run on a state with tokens, swap pools and
+//! funded accounts, which setup transactions create.
 //!
 //! The heavy call is a swap in `bin/blockraft/contracts/Pool.sol`: some 24 reads and 10 writes of
 //! storage, two tokens moved, and the arithmetic of a concentrated-liquidity exchange.
@@ -24,14 +24,15 @@ const TOKEN_CREATION_CODE: &str = include_str!("../../../bin/blockraft/contracts
 const POOL_CREATION_CODE: &str = include_str!("../../../bin/blockraft/contracts/Pool.bin");
 
 const CHAIN_ID: u64 = 1337;
-/// Far more than any block here uses; the base fee then falls to nothing and stays there.
+/// Block gas limit. It is far above what any block here uses, so the base fee stays at zero.
 const GAS_LIMIT: u64 = 20_000_000_000;
-/// EIP-7825.
+/// Maximum gas limit of a transaction (EIP-7825).
 const TX_GAS_LIMIT_MAX: u64 = 1 << 24;
 const ETHER: u128 = 1_000_000_000_000_000_000;
 const GWEI: u128 = 1_000_000_000;
 
-/// Transactions of a block of each kind: enough that one run takes tens of milliseconds.
+/// Number of transactions in a block of each kind, chosen so that one run takes tens of
+/// milliseconds.
 const TRANSFERS: u64 = 10_000;
 const TOKEN_TRANSFERS: u64 = 4_000;
 const RECOVERIES: u64 = 1_000;
@@ -54,7 +55,7 @@ pub(super) struct Workload {
     pub(super) transactions: Vec<Transaction>,
     /// The receipts of the block.
     pub(super) receipts: Vec<Receipt>,
-    /// EIP-7928; `None` before Amsterdam.
+    /// The block access list (EIP-7928); `None` before Amsterdam.
     pub(super) access_list: Option<BlockAccessList>,
     /// The header that the block was built on.
     pub(super) parent: Sealed<Header>,
@@ -95,7 +96,7 @@ impl Workload {
     }
 }
 
-/// The state on which all workloads run.
+/// Builds the benchmark's blocks, and holds the state on which all of them run.
 #[derive(Clone, Debug)]
 pub(super) struct World {
     spec: ChainSpec,
@@ -106,14 +107,14 @@ pub(super) struct World {
     pools: Vec<Address>,
 }
 
-/// The account of a number.
+/// Returns the address of the test user with this number.
 fn user(number: u64) -> Address {
     Address::from_word(keccak256(number.to_be_bytes()))
 }
 
 impl World {
-    /// Tokens, one pool for each swap of a block, and users who hold tokens and allow the pools to
-    /// take them.
+    /// Creates the initial state: two tokens, one pool for each swap of a block, and users that
+    /// hold tokens and have approved the pools.
     pub(super) fn new() -> anyhow::Result<Self> {
         let header = Header {
             gas_limit: GAS_LIMIT,
@@ -123,7 +124,7 @@ impl World {
             timestamp: 1,
             ..Default::default()
         };
-        let mut world = Self {
+        let mut builder = Self {
             spec: spec()?,
             state: MemoryState::default(),
             head: header.seal_slow(),
@@ -134,17 +135,17 @@ impl World {
         for (address, account) in predeploys() {
             let code = account.code.unwrap_or_default();
             let code_hash = keccak256(&code);
-            world.state.codes.insert(code_hash, code);
+            builder.state.codes.insert(code_hash, code);
             let account = Account { nonce: 1, balance: U256::ZERO, code_hash };
-            world.state.accounts.insert(address, account);
+            builder.state.accounts.insert(address, account);
         }
         for number in 0..2 * TRANSFERS {
             let account = Account { balance: U256::from(1_000 * ETHER), ..Account::default() };
-            world.state.accounts.insert(user(number), account);
+            builder.state.accounts.insert(user(number), account);
         }
-        world.deploy()?;
-        world.hand_out()?;
-        Ok(world)
+        builder.deploy()?;
+        builder.hand_out()?;
+        Ok(builder)
     }
 
     /// Returns this state with Amsterdam active for its next block.
@@ -188,15 +189,15 @@ impl World {
             }
             for number in 0..SWAPS {
                 for pool in [self.pools[number as usize], self.pools[0]] {
-                    let allowed = approveCall { spender: pool, value };
-                    calls.push(self.call(user(number), token, allowed));
+                    let approval = approveCall { spender: pool, value };
+                    calls.push(self.call(user(number), token, approval));
                 }
             }
         }
         calls.chunks(5_000).try_for_each(|calls| self.apply(calls))
     }
 
-    /// Makes a block of these the head.
+    /// Builds a block of setup transactions and makes it the head.
     fn apply(&mut self, transactions: &[Transaction]) -> anyhow::Result<()> {
         let block =
             build_block(&self.spec, &self.state, &self.head, &self.attributes(), transactions)?;
@@ -250,69 +251,74 @@ impl World {
         })
     }
 
-    /// No transactions: what every block costs.
+    /// Builds a block without transactions, which shows the fixed cost of a block.
     pub(super) fn empty(self) -> anyhow::Result<Workload> {
         self.workload("empty", |_| Vec::new())
     }
 
-    /// Plain transfers between accounts of which each occurs once.
+    /// Builds a block of value transfers in which each account occurs only once.
     pub(super) fn transfers(self) -> anyhow::Result<Workload> {
-        self.workload("transfer", |world| {
-            let mut pay = |n| world.tx(user(n), user(TRANSFERS + n), Bytes::new(), 21_000, 1);
+        self.workload("transfer", |builder| {
+            let mut pay = |n| builder.tx(user(n), user(TRANSFERS + n), Bytes::new(), 21_000, 1);
             (0..TRANSFERS).map(&mut pay).collect()
         })
     }
 
-    /// Transfers of one token between distinct holders.
+    /// Builds a block of token transfers between distinct holders.
     pub(super) fn token_transfers(self) -> anyhow::Result<Workload> {
-        self.workload("ERC-20", |world| {
-            (0..TOKEN_TRANSFERS).map(|n| world.pay_token(n, n)).collect()
+        self.workload("ERC-20", |builder| {
+            (0..TOKEN_TRANSFERS).map(|n| builder.pay_token(n, n)).collect()
         })
     }
 
-    /// Transfers of one token; one of every `every` goes to the same receiver.
-    pub(super) fn token_deposits(self, name: &'static str, every: u64) -> anyhow::Result<Workload> {
-        self.workload(name, |world| {
-            let to = |n: u64| if n.is_multiple_of(every) { 0 } else { n };
-            (0..TOKEN_TRANSFERS).map(|n| world.pay_token(n, to(n))).collect()
+    /// Builds a block of token transfers in which one out of `interval` goes to the same receiver.
+    pub(super) fn token_deposits(
+        self,
+        name: &'static str,
+        interval: u64,
+    ) -> anyhow::Result<Workload> {
+        self.workload(name, |builder| {
+            let to = |n: u64| if n.is_multiple_of(interval) { 0 } else { n };
+            (0..TOKEN_TRANSFERS).map(|n| builder.pay_token(n, to(n))).collect()
         })
     }
 
-    /// Calls of the `ecrecover` precompile, each with another signed hash.
+    /// Builds a block of calls of the `ecrecover` precompile, each with a different signed hash.
     pub(super) fn recoveries(self) -> anyhow::Result<Workload> {
         let signed = (0..RECOVERIES).map(signed).collect::<anyhow::Result<Vec<_>>>()?;
-        self.workload("ecrecover", |world| {
+        self.workload("ecrecover", |builder| {
             let call = |(n, SignedHash { hash, recovery_id, r, s })| {
                 let input = (hash, U256::from(27 + recovery_id), r, s).abi_encode().into();
-                world.tx(user(n), Address::with_last_byte(1), input, 100_000, 0)
+                builder.tx(user(n), Address::with_last_byte(1), input, 100_000, 0)
             };
             (0..).zip(signed).map(call).collect()
         })
     }
 
-    /// Each swap by another user in another pool.
+    /// Builds a block of swaps, each by a different user in a different pool.
     pub(super) fn swaps(self) -> anyhow::Result<Workload> {
-        self.workload("swap", |world| (0..SWAPS).map(|n| world.swap(n, n)).collect())
+        self.workload("swap", |builder| (0..SWAPS).map(|n| builder.swap(n, n)).collect())
     }
 
-    /// Each swap by another user, all in one pool.
+    /// Builds a block of swaps by different users, all in the same pool.
     pub(super) fn hot_swaps(self) -> anyhow::Result<Workload> {
-        self.workload("hot pool", |world| (0..SWAPS).map(|n| world.swap(n, 0)).collect())
+        self.workload("hot pool", |builder| (0..SWAPS).map(|n| builder.swap(n, 0)).collect())
     }
 
-    /// Three of ten swap in one pool, the others pay with a token, independently.
+    /// Builds a block in which three of ten transactions swap in one pool, and the rest are
+    /// independent token transfers.
     pub(super) fn mix(self) -> anyhow::Result<Workload> {
-        self.workload("30 % hot mix", |world| {
+        self.workload("30 % hot mix", |builder| {
             let mut swaps = 0..SWAPS;
             let mut payments = SWAPS..TOKEN_TRANSFERS;
             let mut transactions = Vec::new();
-            // Hot ones at places 0, 3 and 6 of ten.
-            for place in (0_u64..).map(|n| n % 10) {
-                let hot = matches!(place, 0 | 3 | 6);
-                let tx = if hot {
-                    swaps.next().map(|n| world.swap(n, 0))
+            // The swaps are at positions 0, 3 and 6 of every ten transactions.
+            for position in (0_u64..).map(|n| n % 10) {
+                let is_hot = matches!(position, 0 | 3 | 6);
+                let tx = if is_hot {
+                    swaps.next().map(|n| builder.swap(n, 0))
                 } else {
-                    payments.next().map(|n| world.pay_token(n, n))
+                    payments.next().map(|n| builder.pay_token(n, n))
                 };
                 let Some(tx) = tx else { break };
                 transactions.push(tx);
@@ -326,7 +332,7 @@ impl World {
         self.call(user(number), self.tokens[0], transferCall { to, value: U256::from(1) })
     }
 
-    /// Directions alternate, so that one pool's price stays where it is.
+    /// Returns a swap transaction. Directions alternate, so that a pool's price stays stable.
     fn swap(&mut self, number: u64, pool: u64) -> Transaction {
         let to = user(number);
         let amount = U256::from(19_000 * ETHER);
@@ -353,7 +359,8 @@ impl World {
         self.sign(sender, TxKind::Call(to), input, gas_limit, wei)
     }
 
-    /// Nothing here looks at signatures: the sender is known.
+    /// Returns the sender's next transaction. It has a dummy signature, because the benchmark never
+    /// recovers senders.
     fn sign(
         &mut self,
         sender: Address,
@@ -380,7 +387,7 @@ impl World {
     }
 }
 
-/// Osaka from the genesis on.
+/// Returns a chain spec with Osaka active from genesis.
 fn spec() -> anyhow::Result<ChainSpec> {
     Ok(ChainSpec::new(&network("Osaka", CHAIN_ID)?)?)
 }

@@ -4,7 +4,7 @@ use crate::scenario::{ScenarioReport, load::LoadReport};
 use serde::Serialize;
 use std::fmt;
 
-/// The times of one kill of the leader.
+/// The timings measured after one kill of the leader.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Round {
@@ -12,17 +12,17 @@ pub(crate) struct Round {
     pub(crate) round: u32,
     /// The leader that was killed.
     pub(crate) killed: u64,
-    /// Term in which it led.
+    /// The term of the killed leader.
     pub(crate) term: u64,
     /// The next leader.
     pub(crate) new_leader: u64,
-    /// From the kill until a survivor names a new leader, milliseconds.
+    /// Time from the kill until a surviving member reports a new leader, in milliseconds.
     pub(crate) leader_ms: f64,
-    /// From the kill until a survivor shows a block that it did not have when the new leader was
-    /// first seen, milliseconds.
+    /// Time from the kill until a surviving member has a block that it did not have when the new
+    /// leader was first seen, in milliseconds.
     pub(crate) block_ms: f64,
-    /// From the start of the killed node until it has the height that the others had at its start,
-    /// milliseconds.
+    /// Time from the restart of the killed node until it reaches the height that the others had at
+    /// that restart, in milliseconds.
     pub(crate) catch_up_ms: f64,
 }
 

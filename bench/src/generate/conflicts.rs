@@ -1,32 +1,33 @@
-//! Transfers between holders with a given level of conflict: the share of all pairs of transfers
-//! that touch a common account.
+//! Generates transfers between holders with a given conflict rate, which is the share of all pairs
+//! of transfers that touch a common account.
 //!
 //! Holders form disjoint groups, and each transfer picks a group and two of its holders uniformly.
-//! The size of the groups is searched so that the measured share meets the level.
+//! The size of the groups is searched so that the measured rate matches the requested one.
 
 use alloy_primitives::keccak256;
 use anyhow::ensure;
 use serde::Serialize;
 use std::fmt;
 
-/// The share of pairs at level 0, in percent. The paper's inputs have it too: 3,476 holders in 103
-/// groups.
+/// The actual conflict rate when 0 is requested, in percent. The inputs of the BlockRaFT paper have
+/// the same rate: 3,476 holders in 103 groups.
 const LOWEST_PERCENT: f64 = 0.11;
 /// Size of the smallest group. Any two transfers among three holders conflict.
 const GROUP_SIZE_MIN: usize = 3;
 /// Maximum number of bisection steps for the size of the groups.
 const SEARCH_STEPS: usize = 40;
-/// Relative error of the share at which the search ends.
+/// Relative error of the conflict rate at which the search stops.
 const TOLERANCE: f64 = 0.01;
 
-/// The parameters of a list of transfers.
+/// The parameters for generating transfers with a given conflict rate.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Pattern {
     /// Number of transfers.
     pub(crate) count: usize,
-    /// The level of conflict, 0 to 100.
+    /// The requested percentage of conflicting transfer pairs, 0 to 100.
     pub(crate) percent: u8,
-    /// Number of groups; the paper's number for the level if absent.
+    /// Number of disjoint groups of holders. Defaults to the BlockRaFT paper's number for the
+    /// conflict rate.
     pub(crate) groups: Option<usize>,
     /// Number of available holders.
     pub(crate) holders_max: usize,
@@ -46,13 +47,13 @@ pub(crate) struct Transfer {
 pub(crate) struct Conflicts {
     /// Share of all pairs of transfers that touch a common holder.
     pub(crate) pairs_percent: f64,
-    /// Holders that pay or receive.
+    /// Number of holders that send or receive a transfer.
     pub(crate) holders: usize,
-    /// Connected groups of holders.
+    /// Number of connected groups of holders.
     pub(crate) groups: usize,
-    /// Transfers in the largest connected group.
+    /// Number of transfers in the largest connected group.
     pub(crate) largest_group: usize,
-    /// Transfers in the longest chain of dependencies.
+    /// Number of transfers in the longest chain of dependencies.
     pub(crate) longest_chain: usize,
 }
 
@@ -83,7 +84,11 @@ impl Pattern {
             if best.0 <= TOLERANCE {
                 break;
             }
-            *(if error > 0.0 { &mut low } else { &mut high }) = size;
+            if error > 0.0 {
+                low = size;
+            } else {
+                high = size;
+            }
             size = low.midpoint(high);
         }
         Ok(best.1)
@@ -91,14 +96,15 @@ impl Pattern {
 }
 
 impl Conflicts {
-    /// Measures transfers in the order of their list.
+    /// Computes the conflict statistics of transfers that execute in the given order.
     pub(crate) fn of(transfers: &[Transfer]) -> Self {
         let count = holder_count(transfers);
         let mut parents: Vec<_> = (0..count).collect();
-        let mut depths: _ = vec![0; count];
+        let mut depths = vec![0; count];
         for &Transfer { from, to } in transfers {
             let depth = depths[from].max(depths[to]) + 1;
-            (depths[from], depths[to]) = (depth, depth);
+            depths[from] = depth;
+            depths[to] = depth;
             let one = find_root(&mut parents, from);
             let other = find_root(&mut parents, to);
             parents[one] = other;
@@ -131,7 +137,7 @@ pub(crate) fn holder_count(transfers: &[Transfer]) -> usize {
     transfers.iter().map(|transfer| transfer.from.max(transfer.to) + 1).max().unwrap_or(0)
 }
 
-/// Returns the number of groups that the paper's inputs have at a level.
+/// Returns the number of groups that the BlockRaFT paper's inputs have at a conflict rate.
 fn default_groups(percent: u8) -> usize {
     match percent {
         0 => 103,
@@ -150,9 +156,10 @@ fn draw(seed: u64, index: u64) -> [f64; 4] {
     std::array::from_fn(|at| f64::from(u32::from_be_bytes(words[at])) / (1_u64 << 32) as f64)
 }
 
-/// Turns a draw into a transfer. A fractional `size` is rounded up for that fraction of the draws,
-/// so that levels between those of two whole sizes can be met.
-fn pick([group, rounding, from, to]: [f64; 4], groups: usize, size: f64) -> Transfer {
+/// Turns four uniform random numbers into a transfer. A fractional `size` is rounded up for that
+/// fraction of the draws, so that conflict rates between those of two whole sizes can be met.
+fn pick(draws: [f64; 4], groups: usize, size: f64) -> Transfer {
+    let [group, rounding, from, to] = draws;
     let size = size as usize + usize::from(rounding < size.fract());
     let below = |draw: f64, end: usize| (draw * end as f64) as usize;
     let group = below(group, groups);
@@ -172,8 +179,8 @@ fn pairs_percent(transfers: &[Transfer]) -> f64 {
     }
     edges.sort_unstable();
     // Two transfers between the same holders are counted at both of them.
-    let twice: usize = edges.chunk_by(|a, b| a == b).map(|same| pairs(same.len())).sum();
-    let conflicting = touches.into_iter().map(pairs).sum::<usize>() - twice;
+    let counted_twice: usize = edges.chunk_by(|a, b| a == b).map(|same| pairs(same.len())).sum();
+    let conflicting = touches.into_iter().map(pairs).sum::<usize>() - counted_twice;
     100.0 * conflicting as f64 / pairs(transfers.len()).max(1) as f64
 }
 
@@ -201,8 +208,9 @@ mod tests {
         for (index, a) in transfers.iter().enumerate() {
             for b in &transfers[..index] {
                 all += 1;
-                let meets = a.from == b.from || a.from == b.to || a.to == b.from || a.to == b.to;
-                conflicting += u32::from(meets);
+                let conflicts =
+                    a.from == b.from || a.from == b.to || a.to == b.from || a.to == b.to;
+                conflicting += u32::from(conflicts);
             }
         }
         100.0 * f64::from(conflicting) / f64::from(all)

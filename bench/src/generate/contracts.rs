@@ -16,17 +16,17 @@ sol! {
     function castVote(address candidate);
 }
 
-/// Highest weight: a call stays below the default fee cap of a node, which allows ten million gas
-/// at our fees.
+/// Maximum number of hashes per call. It keeps a call below a node's default fee cap, which allows
+/// ten million gas at the generated fees.
 pub(crate) const WEIGHT_MAX: u64 = 70_000;
 /// Wei or votes that each holder starts with. A transfer moves one.
 const INITIAL_UNITS: u64 = 1_000_000_000;
-/// Holders in one setup transaction, which stays below that cap too.
+/// Number of holders in one setup transaction, chosen to stay below a node's default fee cap.
 const SETUP_BATCH_LEN: usize = 350;
 /// One call in this many casts a vote; the others transfer one.
 const VOTE_INTERVAL: usize = 12;
 const DEPLOY_GAS: u64 = 1_000_000;
-/// Gas limit of a call without weight.
+/// Gas limit of a call that computes no hashes.
 const CALL_GAS: u64 = 50_000;
 const GAS_PER_HASH: u64 = 130;
 /// Gas limit for each holder of a setup call that creates its slot.

@@ -23,11 +23,13 @@ use rand::{Rng, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
 use std::collections::BTreeMap;
 
 const ETHER: u128 = 1_000_000_000_000_000_000;
-/// Numbers of pools in the workloads with few and with many.
+/// Number of Uniswap pools in the workloads with high contention.
 const FEW_POOLS: usize = 8;
+/// Number of Uniswap pools in the workloads with low contention.
 const MANY_POOLS: usize = 64;
 const SAFE_COUNT: usize = 60;
-/// The first senders are the bundlers. There are at least this many senders.
+/// Number of ERC-4337 bundlers. They are the first senders, so there are at least this many
+/// senders.
 const BUNDLER_COUNT: usize = 4;
 
 /// A kind of traffic.
@@ -195,7 +197,8 @@ impl Generator {
         Ok(Call { value, ..new_call(sender, router, input.into(), 220_000) })
     }
 
-    /// Pays from a Safe. Its first owner sends all of its transactions, which keeps them in order.
+    /// Returns a token payment from a Safe. Its first owner sends all of its transactions, which
+    /// keeps them in order.
     fn safe_transaction(&mut self) -> anyhow::Result<Call> {
         let number = self.rng.random_range(0..SAFE_COUNT);
         let owners = [0, 1, 2].map(|offset| (3 * number + offset) % self.senders.len());
@@ -219,8 +222,8 @@ impl Generator {
         Ok(new_call(owners[0], safe.address, call.abi_encode().into(), 160_000))
     }
 
-    /// Bundles payments. An account always uses the same bundler, which keeps its operations in
-    /// order.
+    /// Returns an ERC-4337 bundle of token payments. An account always uses the same bundler, which
+    /// keeps its operations in order.
     fn bundle(&mut self) -> anyhow::Result<Call> {
         let entry_point = self.deployment.contract(Artifact::EntryPoint)?;
         let bundler = self.rng.random_range(0..BUNDLER_COUNT);

@@ -27,7 +27,7 @@ use std::{
 
 /// The kinds of transactions in generated chains.
 pub(super) const KINDS: [Kind; 2] = [Kind::Transfer, Kind::Erc20];
-/// Senders of a generated chain.
+/// Number of senders in a generated chain.
 const SENDER_COUNT: usize = 1000;
 /// The lowest gas limit of a transaction in a generated chain.
 const GAS_PER_TX_MIN: u64 = 21_000;
@@ -41,7 +41,7 @@ pub(super) struct ChainFile {
     pub(super) blocks: Vec<BlockParts>,
 }
 
-/// A block with its senders.
+/// A block whose transactions have their senders recovered.
 pub(super) struct BlockParts {
     pub(super) header: Sealed<Header>,
     pub(super) transactions: Vec<Transaction>,
@@ -71,7 +71,8 @@ impl ChainFile {
         })
     }
 
-    /// Full blocks of one kind of transaction, written into `dir`.
+    /// Generates a chain of full blocks with one kind of transaction, and writes its files into
+    /// `dir`.
     pub(super) fn generate(
         kind: Kind,
         count: u64,
@@ -117,7 +118,7 @@ fn parts(
     })
 }
 
-/// Signed transactions for so much gas, in the order of their nonces.
+/// Returns enough signed transactions to fill `gas`, in nonce order.
 fn candidates(kind: Kind, gas: u64) -> anyhow::Result<Vec<Transaction>> {
     let per_tx = if kind == Kind::Transfer { GAS_PER_TX_MIN } else { 2 * GAS_PER_TX_MIN };
     let args = GenArgs { count: gas / per_tx, accounts: SENDER_COUNT, ..GenArgs::of(kind) };
@@ -132,7 +133,8 @@ fn candidates(kind: Kind, gas: u64) -> anyhow::Result<Vec<Transaction>> {
     decoded.collect()
 }
 
-/// Fills blocks in order. Returns them, and their RLP one after the other.
+/// Builds `count` full blocks from the candidates, in order. Returns the blocks and their
+/// concatenated RLP.
 fn build(
     genesis: &ClusterGenesis,
     mut candidates: Vec<Transaction>,
@@ -153,10 +155,10 @@ fn build(
             ..Default::default()
         };
         // The gas limits determine how many transactions fit. The rest wait for the next block.
-        let mut room = parent.gas_limit;
+        let mut gas_left = parent.gas_limit;
         let fits = candidates.iter().take_while(|tx| {
-            let fits = tx.gas_limit() <= room;
-            room = room.saturating_sub(tx.gas_limit());
+            let fits = tx.gas_limit() <= gas_left;
+            gas_left = gas_left.saturating_sub(tx.gas_limit());
             fits
         });
         let fitting = fits.count();
@@ -195,5 +197,5 @@ fn build(
     Ok((blocks, bytes))
 }
 
-/// The highest base fee that the generated transactions pay, wei.
+/// The highest base fee that the generated transactions can pay, in wei.
 const MAX_BASE_FEE: u64 = 99_000_000_000;

@@ -11,11 +11,12 @@ use crate::{
 };
 use serde::Serialize;
 
-/// The headings of [`Comparison::cells`].
+/// Column headings of the summary table, in the order of [`Comparison::cells`].
 pub(super) const HEADINGS: [&str; 8] =
     ["workload", "conflict", "system", "kept", "executions", "CPU", "block time", "verdict"];
 
-/// One system at one point. Ratios divide its medians by those of the serial node.
+/// A row of the summary table, which compares one system with the serial node on the same blocks.
+/// Ratios divide the system's medians by those of the serial node.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Comparison {
@@ -24,22 +25,22 @@ pub(super) struct Comparison {
     system: String,
     /// Share of the followers' outcomes that entered the block; absent if no block was shared.
     kept_percent: Option<f64>,
-    /// Executions of the busiest member for each transaction of the block.
+    /// The busiest member's number of executions, divided by the block's transaction count.
     executions: Option<f64>,
-    /// CPU time of the busiest member.
+    /// CPU time of the busiest member, relative to the serial node's.
     cpu_ratio: Option<f64>,
     time_ratio: f64,
     verdict: Verdict,
 }
 
-/// The conclusion that the block times support.
+/// Whether a system's block times are faster than the serial node's, slower, or inconclusive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 enum Verdict {
     Faster,
     Slower,
     RangesOverlap,
-    /// One repetition gives no range.
+    /// Inconclusive, because a single repetition gives no range to compare.
     OneRepetition,
     /// The serial block spans too few periods for the quota to act like a slow processor.
     BlockTooShort,
@@ -50,11 +51,11 @@ impl Comparison {
     pub(super) fn new(point: &Point, name: &str, label: String) -> Self {
         let samples = point.of(name);
         let serial = point.of(SERIAL);
-        let middle = |samples: &[Sample], value: fn(&Sample) -> Option<f64>| {
+        let median_of = |samples: &[Sample], value: fn(&Sample) -> Option<f64>| {
             let values: Vec<_> = samples.iter().filter_map(value).collect();
             (!values.is_empty()).then(|| median(values))
         };
-        let cpu = |samples| middle(samples, |sample| sample.busiest_cpu_ms);
+        let cpu = |samples| median_of(samples, |sample| sample.busiest_cpu_ms);
         let [times, serial_times] =
             [samples, serial].map(|all| all.iter().map(|s| s.block_ms).collect::<Vec<_>>());
         let Shape { variant, percent, .. } = point.shape;
@@ -62,15 +63,15 @@ impl Comparison {
             workload: variant.to_string(),
             conflict_percent: percent,
             system: label,
-            kept_percent: middle(samples, |sample| sample.kept_percent),
-            executions: middle(samples, |sample| sample.busiest_executions),
+            kept_percent: median_of(samples, |sample| sample.kept_percent),
+            executions: median_of(samples, |sample| sample.busiest_executions),
             cpu_ratio: cpu(samples).zip(cpu(serial)).map(|(cpu, serial)| cpu / serial),
             verdict: Verdict::of(&times, &serial_times, point.has_quota),
             time_ratio: median(times) / median(serial_times),
         }
     }
 
-    /// Returns the row of the table.
+    /// Formats the cells of this row of the summary table.
     pub(super) fn cells(&self) -> [String; 8] {
         let ratio =
             |value: Option<f64>| value.map(|value| format!("{value:.2}x")).unwrap_or_default();

@@ -1,4 +1,5 @@
-//! The results: figures of panels of series, as they appear in `data.json` and the CSV files.
+//! The data model of the results, as written to `data.json` and the CSV files. A figure has panels,
+//! and a panel has series of points.
 
 use super::comparison::Comparison;
 use crate::stats::Spread;
@@ -6,7 +7,7 @@ use clap::ValueEnum;
 use serde::Serialize;
 use std::fmt::{self, Write};
 
-/// The seven figures.
+/// Identifies one of the seven figures of the `paper` command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum Name {
@@ -26,7 +27,7 @@ pub(super) enum Name {
     Merkle,
 }
 
-/// One experiment.
+/// The results of one experiment: its plots, caption and rows of the summary table.
 #[derive(Debug, Serialize)]
 pub(super) struct Figure {
     pub(super) name: Name,
@@ -42,7 +43,7 @@ pub(super) struct Figure {
 #[serde(rename_all = "camelCase")]
 pub(super) struct Panel {
     pub(super) title: String,
-    /// The CPU that the measured processes had.
+    /// A description of the CPU resources that the measured processes had.
     pub(super) cpu: String,
     pub(super) x_label: &'static str,
     pub(super) y_label: &'static str,
@@ -54,7 +55,7 @@ pub(super) struct Panel {
     pub(super) series: Vec<Series>,
 }
 
-/// One quantity over the values of `x`.
+/// A plot's data series: one measured quantity at each x value.
 #[derive(Debug, Serialize)]
 pub(super) struct Series {
     pub(super) name: String,
@@ -64,7 +65,7 @@ pub(super) struct Series {
     pub(super) points: Vec<Measured>,
 }
 
-/// The repetitions of one series at one value of `x`.
+/// A point of a data series: the samples at one x value, with their median and range.
 #[derive(Debug, Serialize)]
 pub(super) struct Measured {
     pub(super) x: usize,

@@ -1,4 +1,4 @@
-//! The running development cluster of `--hosts`.
+//! An external development cluster, given with `--hosts`, on which the experiments run.
 
 use super::nodes::Nodes;
 use crate::http::Endpoint;
@@ -7,16 +7,17 @@ use anyhow::{Context, ensure};
 use serde::Deserialize;
 use serde_json::json;
 
-/// `evm_setIntervalMining` reads a smaller number as seconds.
+/// Smallest mining interval that can be set in milliseconds. `evm_setIntervalMining` reads a
+/// smaller number as seconds.
 const INTERVAL_MS_MIN: u64 = 100;
 
-/// A cluster that can run the experiments, and its way of mining before them.
+/// An already running cluster that is used for the experiments, with its original mining mode.
 #[derive(Debug)]
 pub(super) struct Hosts {
     endpoints: Vec<Endpoint>,
     pub(super) chain_id: u64,
     pub(super) client_version: String,
-    /// The gas limit of its blocks.
+    /// Block gas limit.
     pub(super) gas_limit: u64,
     is_automining: bool,
     block_time_ms: u64,
@@ -75,7 +76,7 @@ impl Hosts {
         Nodes::connect(&self.endpoints).await
     }
 
-    /// Restores the way of mining. A block time below 100 ms becomes 100 ms.
+    /// Restores the cluster's original mining mode. A block time below 100 ms becomes 100 ms.
     pub(super) async fn resume_mining(&self) -> anyhow::Result<()> {
         let mut nodes = self.connect().await?;
         match self.block_time_ms {

@@ -1,4 +1,5 @@
-//! The figure of the Merkle tree: three ways to the state root of the same reads and writes.
+//! The Merkle tree experiment, which compares three strategies for computing the state root over
+//! the same reads and writes.
 
 use super::{
     Plan,
@@ -16,26 +17,26 @@ use rayon::ThreadPoolBuilder;
 use std::{collections::BTreeMap, hint::black_box, time::Instant};
 
 const VARIANTS: [&str; 3] = ["a root after each write", "one root", "one root in parallel"];
-/// The share of writes where it is not varied, percent.
+/// Percentage of operations that are writes, in the panels that do not vary it.
 const WRITES_PERCENT: usize = 50;
-/// The shares of writes where they are varied, in percent.
+/// Percentages of operations that are writes, in the panel that varies them.
 const WRITES_PERCENTS: [usize; 5] = [10, 25, 50, 75, 100];
-/// The divisors of the highest number of operations where it is varied.
+/// Divisors of the maximum operation count, which give the x values of the panel that varies it.
 const OPERATIONS_PARTS: [usize; 5] = [100, 20, 10, 2, 1];
 
 /// A read of an account, or a write of its balance.
 type Operation = (Address, Option<U256>);
 
-/// The parameters of a point.
+/// The operation count, write share and thread count of one trie measurement.
 #[derive(Clone, Copy, Debug)]
 struct Load {
     operations: usize,
     writes_percent: usize,
-    /// Threads of the parallel variant.
+    /// Number of threads for the parallel root computation.
     threads: usize,
 }
 
-/// One trie for each variant, and the flat state that alloy-trie's root is computed from.
+/// One trie for each root strategy, and the flat state that alloy-trie's root is computed from.
 struct Tries {
     tries: [StateTrie; 3],
     /// Balances by hashed address.
@@ -48,25 +49,36 @@ pub(super) fn point_count(plan: &Plan) -> usize {
     WRITES_PERCENTS.len() + OPERATIONS_PARTS.len() + plan.thread_counts().len()
 }
 
-/// Measures the variants over the share of writes, the number of operations and the threads.
+/// Measures the root strategies while varying the share of writes, the number of operations and the
+/// threads.
 pub(super) async fn measure(
     plan: &Plan,
     progress: &Progress,
     format: Format,
 ) -> anyhow::Result<Figure> {
-    let most = plan.operations;
-    let usual = Load { operations: most / 10, writes_percent: WRITES_PERCENT, threads: plan.cores };
-    let by_writes = WRITES_PERCENTS.map(|x| (x, Load { writes_percent: x, ..usual }));
-    let by_operations =
-        OPERATIONS_PARTS.map(|part| (most / part, Load { operations: most / part, ..usual }));
+    let operations_max = plan.operations;
+    let default_load = Load {
+        operations: operations_max / 10,
+        writes_percent: WRITES_PERCENT,
+        threads: plan.cores,
+    };
+    let by_writes = WRITES_PERCENTS.map(|x| (x, Load { writes_percent: x, ..default_load }));
+    let by_operations = OPERATIONS_PARTS.map(|part| {
+        (operations_max / part, Load { operations: operations_max / part, ..default_load })
+    });
     let by_threads = plan.thread_counts().into_iter();
-    let by_threads = by_threads.map(|x| (x, Load { threads: x, operations: most, ..usual }));
+    let by_threads =
+        by_threads.map(|x| (x, Load { threads: x, operations: operations_max, ..default_load }));
     let sweeps = [
-        (format!("{} operations", usual.operations), "writes, %", by_writes.to_vec()),
+        (format!("{} operations", default_load.operations), "writes, %", by_writes.to_vec()),
         (format!("{WRITES_PERCENT} % writes"), "operations", by_operations.to_vec()),
-        (format!("{most} operations, {WRITES_PERCENT} % writes"), "threads", by_threads.collect()),
+        (
+            format!("{operations_max} operations, {WRITES_PERCENT} % writes"),
+            "threads",
+            by_threads.collect(),
+        ),
     ];
-    let mut tries = Tries::new(most, plan.seed);
+    let mut tries = Tries::new(operations_max, plan.seed);
     let mut panels = Vec::new();
     for (title, x_label, loads) in sweeps {
         let cpu = format!("One process on {} cores.", plan.cores);
@@ -80,18 +92,20 @@ pub(super) async fn measure(
                 // The runtime sees a signal only while this task is suspended.
                 tokio::task::yield_now().await;
             }
-            let of = |variant: usize| repetitions.iter().map(move |times| times[variant]);
+            let strategy_times =
+                |variant: usize| repetitions.iter().map(move |times| times[variant]);
             for (index, name) in VARIANTS.into_iter().enumerate() {
-                panel.add(name, "ms", Style::Line(index), x, of(index));
+                panel.add(name, "ms", Style::Line(index), x, strategy_times(index));
             }
-            let [each, once, parallel] = [0, 1, 2].map(|variant| number(median(of(variant))));
-            let left = progress.finish_point();
-            format.note(format_args!("{label}: {each} ms, {once} ms, {parallel} ms; {left}"));
+            let [each, once, parallel] =
+                [0, 1, 2].map(|variant| number(median(strategy_times(variant))));
+            let time_left = progress.finish_point();
+            format.note(format_args!("{label}: {each} ms, {once} ms, {parallel} ms; {time_left}"));
         }
         panels.push(panel);
     }
     let mut caption = vec![format!(
-        "Random reads and writes among {most} accounts in memory. All three variants give alloy-trie's root at every point."
+        "Random reads and writes among {operations_max} accounts in memory. All three variants give alloy-trie's root at every point."
     )];
     caption.extend(panels.iter().map(|panel| {
         format!(
@@ -119,8 +133,8 @@ impl Tries {
         Self { tries, flat, rng: SmallRng::seed_from_u64(seed) }
     }
 
-    /// Runs new operations in each variant, starting with variant `first`. Returns their
-    /// milliseconds, and fails unless each root is alloy-trie's.
+    /// Runs new random operations with each strategy, starting with the one at index `first`.
+    /// Returns the milliseconds of each, and fails unless each root is alloy-trie's.
     fn run(&mut self, load: Load, first: usize) -> anyhow::Result<[f64; 3]> {
         let rng = &mut self.rng;
         let accounts = self.flat.len();
@@ -144,17 +158,17 @@ impl Tries {
             let threads = if variant == 2 { load.threads } else { 1 };
             let run = if variant == 0 { root_after_each_write } else { one_root };
             let trie = &mut self.tries[variant];
-            let (root, took) =
+            let (root, elapsed) =
                 ThreadPoolBuilder::new().num_threads(threads).build()?.install(|| {
-                    let start = Instant::now();
-                    (run(trie, &operations), start.elapsed())
+                    let started_at = Instant::now();
+                    (run(trie, &operations), started_at.elapsed())
                 });
             let name = VARIANTS[variant];
             ensure!(
                 root == expected,
                 "{name} computed the root {root}, but alloy-trie computed {expected}"
             );
-            times[variant] = took.as_secs_f64() * 1e3;
+            times[variant] = elapsed.as_secs_f64() * 1e3;
         }
         Ok(times)
     }

@@ -1,4 +1,5 @@
-//! The members of one chain, over JSON-RPC: processes of this command, or a running cluster.
+//! Controls a cluster's members over JSON-RPC. They are either child processes or an external
+//! cluster.
 
 use crate::{
     cluster::{Cluster, ClusterPlan},
@@ -26,11 +27,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Time limit of each wait for the members.
+/// Timeout for the members to reach an expected state.
 pub(super) const STEP_WITHIN: Duration = Duration::from_secs(60);
-/// Pause between two polls.
+/// Interval between two polls of a member.
 pub(super) const POLL: Duration = Duration::from_millis(3);
-/// Transactions in one request.
+/// Number of transactions per JSON-RPC batch when the pool is filled.
 const BATCH_LEN: usize = 1_000;
 
 /// The fields of `blockraft_status` that the experiments need.
@@ -52,13 +53,13 @@ struct Membership {
     voter: bool,
 }
 
-/// The voters of one chain.
+/// The voters of one cluster, with an RPC client for each live one.
 pub(super) struct Nodes {
     /// Clients of the living members, by id.
     pub(super) living: BTreeMap<u64, Client>,
     /// Number of voters, including dead ones.
     pub(super) count: usize,
-    /// The processes; absent for a running cluster.
+    /// The members' child processes; `None` for an external cluster.
     cluster: Option<Cluster>,
     /// A control group for each process; empty without quotas.
     groups: Vec<Group>,
@@ -72,7 +73,7 @@ impl Nodes {
         Ok(Self { living, count: plan.count.into(), cluster: Some(cluster), groups })
     }
 
-    /// Connects to a running cluster. `hosts` must be exactly its voters.
+    /// Connects to an external cluster. `hosts` must be exactly its voters.
     pub(super) async fn connect(hosts: &[Endpoint]) -> anyhow::Result<Self> {
         let mut living = BTreeMap::new();
         let mut voters = Vec::new();
@@ -102,24 +103,26 @@ impl Nodes {
     /// Polls the living members until their statuses satisfy a condition, and returns those.
     pub(super) async fn wait_until(
         &mut self,
-        what: &str,
-        holds: impl Fn(&[Status]) -> bool + Send,
+        description: &str,
+        condition: impl Fn(&[Status]) -> bool + Send,
     ) -> anyhow::Result<Vec<Status>> {
-        let until = Instant::now() + STEP_WITHIN;
+        let deadline = Instant::now() + STEP_WITHIN;
         loop {
             self.cluster.as_mut().map_or(Ok(()), Cluster::ensure_running)?;
             let mut statuses = Vec::new();
             for client in self.living.values_mut() {
                 statuses.push(client.call::<Status>("blockraft_status", json!([])).await);
             }
-            let is_late = Instant::now() >= until;
+            let is_timed_out = Instant::now() >= deadline;
             match statuses.into_iter().collect::<anyhow::Result<Vec<_>>>() {
-                Ok(statuses) if holds(&statuses) => return Ok(statuses),
-                Ok(statuses) if is_late => {
-                    bail!("timed out after {STEP_WITHIN:?} waiting for the {what}: {statuses:?}")
+                Ok(statuses) if condition(&statuses) => return Ok(statuses),
+                Ok(statuses) if is_timed_out => {
+                    bail!(
+                        "timed out after {STEP_WITHIN:?} waiting for the {description}: {statuses:?}"
+                    )
                 }
-                Err(error) if is_late => {
-                    return Err(error.context(format!("timed out waiting for the {what}")));
+                Err(error) if is_timed_out => {
+                    return Err(error.context(format!("timed out waiting for the {description}")));
                 }
                 _ => tokio::time::sleep(POLL).await,
             }
@@ -146,13 +149,14 @@ impl Nodes {
         self.client(leader).call(method, params).await
     }
 
-    /// Calls a test method that may be repeated, until a leader confirms it.
+    /// Calls a test method at the leader, and retries until it succeeds or times out. The method
+    /// must be safe to repeat.
     pub(super) async fn command(&mut self, method: &str, params: Value) -> anyhow::Result<()> {
-        let until = Instant::now() + STEP_WITHIN;
+        let deadline = Instant::now() + STEP_WITHIN;
         loop {
             match self.call::<Value>(method, params.clone()).await {
                 Ok(_) => return Ok(()),
-                Err(error) if Instant::now() >= until => return Err(error),
+                Err(error) if Instant::now() >= deadline => return Err(error),
                 Err(_) => tokio::time::sleep(POLL).await,
             }
         }
@@ -176,7 +180,7 @@ impl Nodes {
             stop: AtomicBool::new(false),
         });
         let sent = run_lanes(&load, 1).await.sent;
-        let took_ms = start.elapsed().as_secs_f64() * 1e3;
+        let elapsed_ms = start.elapsed().as_secs_f64() * 1e3;
         let refused = sent.iter().find(|tx| !matches!(tx.verdict, Verdict::Acked | Verdict::Known));
         if let Some(tx) = refused {
             bail!("transaction {} was not acknowledged: {:?}", tx.index, tx.verdict);
@@ -184,7 +188,7 @@ impl Nodes {
         let count = txs.len();
         let is_full = |all: &[Status]| all.iter().all(|status| status.pool_pending == count);
         self.wait_until(&format!("pool of exactly {count} transactions"), is_full).await?;
-        Ok(took_ms)
+        Ok(elapsed_ms)
     }
 
     /// Waits until every living member has the leader's head, and returns its number.
@@ -200,8 +204,8 @@ impl Nodes {
         self.groups.iter().try_for_each(|group| group.limit(percent))
     }
 
-    /// Returns the CPU time of the living members in milliseconds, by id. It is empty for a running
-    /// cluster.
+    /// Returns the CPU time of the living members in milliseconds, by id. It is empty for an
+    /// external cluster.
     pub(super) fn cpu_ms(&self) -> BTreeMap<u64, f64> {
         let pids = self.pids().into_iter();
         pids.filter_map(|(id, pid)| Some((id, precise_cpu_ms(pid)?))).collect()

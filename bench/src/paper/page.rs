@@ -54,7 +54,7 @@ code { overflow-wrap: anywhere; }
 <h1>BlockRaFT: the paper's experiments</h1>
 "#;
 
-/// One run: the content of `data.json`.
+/// All results of one run of the `paper` command, as written to `data.json`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Data {

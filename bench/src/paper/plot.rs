@@ -7,22 +7,22 @@ use std::fmt::{self, Write};
 
 const WIDTH: f64 = 440.0;
 const HEIGHT: f64 = 340.0;
-/// The edges of the area with the data.
+/// The edges of the plot area within a panel, in SVG units.
 const LEFT: f64 = 58.0;
 const RIGHT: f64 = 430.0;
 const TOP: f64 = 100.0;
 const BOTTOM: f64 = 296.0;
 /// Approximate width of a character of the legend.
 const CHARACTER_WIDTH: f64 = 6.4;
-/// Panels in one row of a figure's file.
+/// Number of panels per row in a figure's SVG file.
 const COLUMNS: usize = 2;
 /// Colours that stay distinct with the common kinds of colour blindness.
 const COLOURS: [&str; 8] =
     ["#6b7280", "#0072b2", "#e69f00", "#d55e00", "#009e73", "#cc79a7", "#56b4e9", "#000"];
 
-/// The vertical axis.
+/// The vertical axis of a plot.
 struct Axis {
-    /// Ascending; the first and the last are the ends of the axis.
+    /// Tick values in ascending order; the first and the last are the ends of the axis.
     ticks: Vec<f64>,
     is_logarithmic: bool,
 }
@@ -102,7 +102,8 @@ fn legend(out: &mut String, panel: &Panel) -> fmt::Result {
     for series in panel.series.iter().filter(|series| series.style != Style::Hidden) {
         let width = 36.0 + CHARACTER_WIDTH * series.name.len() as f64;
         if x + width > WIDTH {
-            (x, y) = (10.0, y + 16.0);
+            x = 10.0;
+            y += 16.0;
         }
         writeln!(out, "<path d=\"M{x:.1} {}h19\" {}/>", y - 4.0, stroke(series.style))?;
         text(out, x + 23.0, y, "", &series.name)?;
@@ -124,8 +125,9 @@ fn stroke(style: Style) -> String {
 /// Draws the medians of a series as a line, with a whisker over the range of each point.
 fn line(out: &mut String, panel: &Panel, axis: &Axis, series: &Series) -> fmt::Result {
     let (Style::Line(colour) | Style::Dashed(colour)) = series.style else { return Ok(()) };
-    let at = |point: &Measured| format!("{:.1},{:.1}", x_of(panel, point.x), axis.y(point.median));
-    let points = series.points.iter().map(at).collect::<Vec<_>>().join(" ");
+    let coordinates =
+        |point: &Measured| format!("{:.1},{:.1}", x_of(panel, point.x), axis.y(point.median));
+    let points = series.points.iter().map(coordinates).collect::<Vec<_>>().join(" ");
     writeln!(out, "<polyline points=\"{points}\" {}/>", stroke(series.style))?;
     for point in &series.points {
         let x = x_of(panel, point.x);
@@ -169,7 +171,7 @@ fn stack_height(series: &[Series], x: usize) -> f64 {
     stacked.flat_map(|series| &series.points).filter(|p| p.x == x).map(|p| p.median).sum()
 }
 
-/// Returns the position of a value of `x`. The values are evenly spaced.
+/// Returns the horizontal SVG coordinate of an x value. The values are evenly spaced.
 fn x_of(panel: &Panel, x: usize) -> f64 {
     let index = panel.x.iter().position(|value| *value == x).unwrap_or(0);
     LEFT + (index as f64 + 0.5) * (RIGHT - LEFT) / panel.x.len() as f64

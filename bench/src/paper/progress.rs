@@ -5,10 +5,11 @@ use std::{
     time::Instant,
 };
 
-/// Weight of the assumed speed against the measured one, in seconds of the run.
+/// Weight of the initial duration estimates: they count as much as this many seconds of measured
+/// progress.
 const ASSUMPTION_SECONDS: f64 = 10.0;
 
-/// The points of a run, and how many of them are measured.
+/// Tracks how many of a run's plot points have been measured, to estimate the remaining time.
 #[derive(Debug)]
 pub(super) struct Progress {
     start: Instant,
@@ -28,7 +29,7 @@ impl Progress {
         self.time_left()
     }
 
-    /// Describes the time that is left.
+    /// Formats the estimated remaining time for a progress line.
     pub(super) fn time_left(&self) -> String {
         let done = self.done.load(Ordering::Relaxed);
         let seconds = seconds_left(&self.costs, done, self.start.elapsed().as_secs_f64());
@@ -40,7 +41,8 @@ impl Progress {
     }
 }
 
-/// Scales the costs of the remaining points by the speed of the first `done`.
+/// Returns the estimated seconds of the remaining points, scaled by how fast the first `done`
+/// points ran.
 fn seconds_left(costs: &[f64], done: usize, elapsed_seconds: f64) -> f64 {
     let (measured, remaining) = costs.split_at(done.min(costs.len()));
     // `Iterator::sum` returns negative zero for no values.

@@ -1,5 +1,5 @@
-//! The serial executor on a state of its own, which checks every block of a system against all of
-//! its living members.
+//! Re-executes every block of a system serially on a separate copy of the state, and compares the
+//! result with all live members.
 
 use crate::{rpc::Client, workload::SignedTx};
 use alloy_consensus::{
@@ -19,7 +19,7 @@ use serde::Deserialize;
 use serde_json::json;
 use std::{collections::BTreeMap, sync::Arc};
 
-/// A chain's state, advanced by serial execution.
+/// A local copy of a chain's state, advanced by serial execution to verify the members' blocks.
 pub(super) struct Reference {
     spec: ChainSpec,
     state: MemoryState,
@@ -43,7 +43,7 @@ struct ListedAccount {
     root: B256,
     code_hash: B256,
     code: Option<Bytes>,
-    /// Values are hex digits without a prefix.
+    /// Storage values by slot, as hex digits without a prefix.
     #[serde(default)]
     storage: BTreeMap<B256, String>,
 }
@@ -169,23 +169,23 @@ async fn compare(member: &mut Client, header: &Header, receipts: &[Bytes]) -> an
 
 /// Returns all accounts after a block, with their code and storage.
 async fn download_state(member: &mut Client, block: U64) -> anyhow::Result<StateDiff> {
-    let mut listed = BTreeMap::new();
+    let mut all_accounts = BTreeMap::new();
     let mut start = B256::ZERO;
     loop {
         let params = json!([block, start, 0, false, true]);
         let range: AccountRange = member.call("debug_accountRange", params).await?;
         let last = range.accounts.values().map(|account| account.key).max();
-        listed.extend(range.accounts);
+        all_accounts.extend(range.accounts);
         match last.filter(|_| range.next.is_some()) {
             Some(last) => start = (U256::from_be_bytes(last.0) + U256::from(1)).into(),
             None => break,
         }
     }
     let mut diff = StateDiff::default();
-    for (address, account) in listed {
+    for (address, account) in all_accounts {
         let ListedAccount { key, balance, nonce, root, code_hash, code, .. } = account;
         let mut storage = Vec::new();
-        // The slots of a response are limited, so each contract has a request of its own.
+        // A response holds a limited number of slots, so each contract is requested separately.
         if root != EMPTY_ROOT_HASH {
             let range = member.call("debug_accountRange", json!([block, key, 1, true, false]));
             let range: AccountRange = range.await.with_context(|| {

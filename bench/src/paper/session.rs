@@ -1,5 +1,5 @@
-//! Systems that run side by side, with the same holders and contracts, and receive the same signed
-//! blocks.
+//! Runs the systems under test side by side. They have the same accounts and contracts, and receive
+//! the same signed transactions for each block.
 
 use super::{
     Plan,
@@ -34,7 +34,7 @@ use tempfile::TempDir;
 pub(super) const SERIAL: &str = "serial";
 /// Wei that each holder gets for fees.
 const BALANCE: u128 = 1_000_000 * 1_000_000_000_000_000_000;
-/// Distance between the first holders of consecutive blocks.
+/// Offset by which the range of sending accounts shifts from one block to the next.
 const HOLDER_STRIDE: usize = 37;
 
 /// The resources that all experiments share.
@@ -42,7 +42,7 @@ pub(super) struct Lab<'a> {
     pub(super) plan: &'a Plan,
     pub(super) progress: &'a Progress,
     pub(super) format: Format,
-    /// Absent where quotas are unavailable or unwanted.
+    /// The control groups for CPU quotas; `None` if quotas are unavailable or switched off.
     pub(super) groups: Option<Groups>,
     pub(super) hosts: Option<&'a Hosts>,
     /// Parent of all data directories.
@@ -53,7 +53,7 @@ pub(super) struct Lab<'a> {
     pub(super) started: usize,
 }
 
-/// The configuration of a system.
+/// The configuration of a system under test: a single node or a cluster.
 #[derive(Clone, Debug)]
 pub(super) struct Setup {
     pub(super) name: String,
@@ -65,18 +65,18 @@ pub(super) struct Setup {
     pub(super) distribution: &'static str,
 }
 
-/// The conditions of a session.
+/// The options that apply to all systems of an experiment session.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Conditions<'a> {
     pub(super) variants: &'a [Variant],
     /// Percent of a core that each process has while it is timed.
     pub(super) quota: Option<u64>,
-    /// Elections take their default time. Otherwise they are slow, so that a busy member is not
-    /// replaced.
+    /// Whether members are killed, in which case the default election timeout applies. Otherwise
+    /// the timeout is long, so that a busy member is not replaced.
     pub(super) has_crashes: bool,
 }
 
-/// The block of a point.
+/// The workload variant, transaction count and conflict level of a measured block.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Shape {
     pub(super) variant: Variant,
@@ -84,18 +84,19 @@ pub(super) struct Shape {
     pub(super) percent: u8,
 }
 
-/// The repetitions of a point.
+/// The samples of all systems for one block shape, which make one point of a plot.
 #[derive(Debug)]
 pub(super) struct Point {
     pub(super) shape: Shape,
     pub(super) has_quota: bool,
-    /// The dependencies of each repetition's block.
+    /// Statistics of the transaction conflicts in each repetition's block.
     pub(super) conflicts: Vec<Conflicts>,
     /// The name and the samples of each system.
     pub(super) samples: Vec<(String, Vec<Sample>)>,
 }
 
-/// Running systems. Dropping them kills their processes and removes their data.
+/// The running systems of an experiment, and the accounts that send to them. Dropping it kills
+/// their processes and removes their data.
 pub(super) struct Session {
     pub(super) systems: Vec<System>,
     signers: Vec<PrivateKeySigner>,
@@ -105,22 +106,25 @@ pub(super) struct Session {
     chain_id: u64,
     /// The seed of the last block.
     seed: u64,
-    /// Declared after the systems, so that it is removed after they have ended.
+    /// Parent of the systems' data directories. It is declared after the systems, so that it is
+    /// removed after they have exited.
     dir: TempDir,
 }
 
 impl Setup {
-    /// Returns a single node.
+    /// Returns the configuration of a single node.
     pub(super) fn node(name: &str, threads: usize) -> Self {
         Self { name: name.to_owned(), members: Some(1), threads, distribution: "auto" }
     }
 
-    /// Returns a cluster that dispatches every block, and whose members have one thread each.
+    /// Returns the configuration of a cluster that distributes the execution of every block, and
+    /// whose members have one thread each.
     pub(super) fn cluster(name: &str, members: Option<u16>) -> Self {
         Self { name: name.to_owned(), members, threads: 1, distribution: "always" }
     }
 
-    /// Returns the baseline, which neither plans nor shares.
+    /// Returns the configuration of the serial baseline: one node with one thread, and no planning
+    /// or work sharing.
     pub(super) fn serial() -> Self {
         Self { distribution: "off", ..Self::node(SERIAL, 1) }
     }
@@ -138,12 +142,12 @@ impl Lab<'_> {
     /// are kept.
     pub(super) async fn with_session<T>(
         &mut self,
-        setups: &[Setup],
-        conditions: Conditions<'_>,
+        configs: &[Setup],
+        options: Conditions<'_>,
         experiment: impl AsyncFnOnce(&mut Session) -> anyhow::Result<T>,
     ) -> anyhow::Result<T> {
         let mut session = self.new_session().await?;
-        let result = match self.start(&mut session, setups, conditions).await {
+        let result = match self.start(&mut session, configs, options).await {
             Ok(()) => experiment(&mut session).await,
             Err(error) => Err(error),
         };
@@ -183,29 +187,29 @@ impl Lab<'_> {
     async fn start(
         &mut self,
         session: &mut Session,
-        setups: &[Setup],
-        conditions: Conditions<'_>,
+        configs: &[Setup],
+        options: Conditions<'_>,
     ) -> anyhow::Result<()> {
-        let deployments: Vec<_> = conditions.variants.iter().map(|v| session.deploy(*v)).collect();
+        let deployments: Vec<_> = options.variants.iter().map(|v| session.deploy(*v)).collect();
         let mut port = self.plan.port;
-        for setup in setups {
+        for config in configs {
             let prepared = async {
-                let mut nodes = match (setup.members, self.hosts) {
+                let mut nodes = match (config.members, self.hosts) {
                     (Some(count), _) => {
-                        self.start_nodes(session, setup, count, port, conditions).await?
+                        self.start_nodes(session, config, count, port, options).await?
                     }
                     (None, hosts) => hosts.context("this measurement needs an external cluster: specify its members with --hosts")?.connect().await?,
                 };
                 let reference = prepare(&mut nodes, &session.holders, &deployments).await?;
                 anyhow::Ok((nodes, reference))
             };
-            let name = setup.name.clone();
+            let name = config.name.clone();
             let (nodes, reference) =
                 prepared.await.with_context(|| format!("cannot start {name}"))?;
-            session.systems.push(System { name, nodes, reference, quota: conditions.quota });
-            port += setup.members.unwrap_or(0);
+            session.systems.push(System { name, nodes, reference, quota: options.quota });
+            port += config.members.unwrap_or(0);
         }
-        for &variant in conditions.variants {
+        for &variant in options.variants {
             session.measure("warm-up", self.plan.shape(variant), 1, Detail::Time).await?;
         }
         Ok(())
@@ -214,25 +218,25 @@ impl Lab<'_> {
     async fn start_nodes(
         &mut self,
         session: &Session,
-        setup: &Setup,
+        config: &Setup,
         count: u16,
         port: u16,
-        conditions: Conditions<'_>,
+        options: Conditions<'_>,
     ) -> anyhow::Result<Nodes> {
-        let dir = session.dir.path().join(setup.name.replace(' ', "-"));
+        let dir = session.dir.path().join(config.name.replace(' ', "-"));
         fs::create_dir(&dir)?;
-        let mut rules = without_blobs(include_str!("../../../genesis/dev.json"));
-        rules["config"]["chainId"] = json!(session.chain_id);
-        rules["config"]["blockraft"]["development"] = json!(true);
+        let mut genesis_json = without_blobs(include_str!("../../../genesis/dev.json"));
+        genesis_json["config"]["chainId"] = json!(session.chain_id);
+        genesis_json["config"]["blockraft"]["development"] = json!(true);
         // Blocks stay below the gas target, so the base fee does not rise.
-        rules["gasLimit"] = json!(U64::from(2 * self.plan.block_gas()));
+        genesis_json["gasLimit"] = json!(U64::from(2 * self.plan.block_gas()));
         let genesis = dir.join("genesis.json");
-        fs::write(&genesis, rules.to_string())?;
-        let Setup { threads, distribution, .. } = setup;
+        fs::write(&genesis, genesis_json.to_string())?;
+        let Setup { threads, distribution, .. } = config;
         let mut settings = format!("distribution = \"{distribution}\"\nthreads = {threads}\n");
-        settings.extend((!conditions.has_crashes).then_some(scenario::SETTINGS));
+        settings.extend((!options.has_crashes).then_some(scenario::SETTINGS));
         let mut groups = Vec::new();
-        if let Some(all) = self.groups.as_mut().filter(|_| conditions.quota.is_some()) {
+        if let Some(all) = self.groups.as_mut().filter(|_| options.quota.is_some()) {
             for _ in 0..count {
                 self.started += 1;
                 groups.push(all.make(&format!("node{}", self.started))?);
@@ -254,7 +258,8 @@ impl Lab<'_> {
 }
 
 impl Session {
-    /// Signs the next block. Each block has other transfers, and every system must receive it.
+    /// Signs the transactions of the next block. Each block has different transfers, and every
+    /// system must receive it.
     pub(super) fn next_block(
         &mut self,
         shape: Shape,
@@ -266,8 +271,8 @@ impl Session {
         let transfers = Pattern { count, percent, groups: None, holders_max, seed }.transfers()?;
         let contract = self.contracts.iter().find(|(deployed, _)| *deployed == variant);
         let (_, address) = contract.expect("the session has deployed its variants");
-        // A high level has few holders. With the same ones in every block, their partitions would
-        // decide the whole point.
+        // A high conflict level uses few holders. With the same ones in every block, their
+        // partitions would decide the whole point.
         let first = (seed % holders_max as u64) as usize * HOLDER_STRIDE;
         let shift = |index: usize| (first + index) % holders_max;
         let shifted = |t: &Transfer| Transfer { from: shift(t.from), to: shift(t.to) };
@@ -296,10 +301,10 @@ impl Session {
                 let index = (repetition + offset) % self.systems.len();
                 let sample = self.systems[index].measure(&txs, detail).await;
                 let (name, samples) = &mut point.samples[index];
-                let place = || {
+                let describe_sample = || {
                     format!("{label} ({}), {name}, repetition {}", shape.variant, repetition + 1)
                 };
-                samples.push(sample.with_context(place)?);
+                samples.push(sample.with_context(describe_sample)?);
             }
         }
         Ok(point)

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{generate::DEFAULT_CONFLICT, output::Format, report::page::number, stats::median};
 
-/// The lowest level at which a block is one connected group.
+/// The lowest conflict level, in percent, at which a block's transactions form one connected group.
 const DENSE_LEVEL: u8 = 20;
 
 const ONE_NODE: &str = "one node";
@@ -18,24 +18,25 @@ const CLUSTER: &str = "cluster";
 const AUTO: &str = "auto";
 const BUSIEST: &str = "busiest member's CPU";
 
-/// A point of a sweep: the index of its panel, its `x`, and its block.
+/// One measurement of a parameter sweep: its panel index, x value and block shape.
 type Step = (usize, usize, Shape);
 
 /// Measures the levels of conflict, and returns the figures of their block times and of the
 /// cluster's stages.
-pub(super) async fn conflicts(lab: &mut Lab<'_>) -> anyhow::Result<[Figure; 2]> {
-    let quota = lab.plan.quota;
-    let heaviest = lab.plan.heaviest();
-    let levels = lab.plan.levels;
-    let steps = steps(lab, Name::Conflicts, |shape| {
+pub(super) async fn conflicts(context: &mut Lab<'_>) -> anyhow::Result<[Figure; 2]> {
+    let quota = context.plan.quota;
+    let heaviest = context.plan.heaviest();
+    let levels = context.plan.levels;
+    let steps = steps(context, Name::Conflicts, |shape| {
         levels.iter().map(move |&percent| (percent.into(), Shape { percent, ..shape }))
     });
-    let setups = systems(lab, MEMBERS);
-    let points = sweep(lab, Name::Conflicts, "%", &setups, quota, &steps).await?;
-    let fixed = format!("{}; {}.", block_sizes(lab, Name::Conflicts), cluster_size(lab));
-    let panels = new_panels(lab, Name::Conflicts, "conflicting pairs, %", quota);
-    let mut figure = Figure::new(Name::Conflicts, vec![fixed.clone()], panels);
-    let mut stages = new_panels(lab, Name::Conflicts, "conflicting pairs, %", quota);
+    let configs = systems(context, MEMBERS);
+    let points = sweep(context, Name::Conflicts, "%", &configs, quota, &steps).await?;
+    let fixed_parameters =
+        format!("{}; {}.", block_sizes(context, Name::Conflicts), cluster_size(context));
+    let panels = new_panels(context, Name::Conflicts, "conflicting pairs, %", quota);
+    let mut figure = Figure::new(Name::Conflicts, vec![fixed_parameters.clone()], panels);
+    let mut stages = new_panels(context, Name::Conflicts, "conflicting pairs, %", quota);
     for (&(panel, x, shape), point) in steps.iter().zip(&points) {
         add_systems(&mut figure.panels[panel], x, point, quota);
         for (index, stage) in STAGES.into_iter().enumerate() {
@@ -46,58 +47,62 @@ pub(super) async fn conflicts(lab: &mut Lab<'_>) -> anyhow::Result<[Figure; 2]> 
         if shape.percent == DEFAULT_CONFLICT
             || (shape.percent == DENSE_LEVEL && shape.variant == heaviest)
         {
-            figure.comparisons.extend(compare_clusters(point, &setups));
+            figure.comparisons.extend(compare_clusters(point, &configs));
         }
     }
     let note = "Recover and admit fill the pool, and are not part of the serial line or of the block time in other figures.";
-    let mut caption = vec![fixed, note.to_owned()];
+    let mut caption = vec![fixed_parameters, note.to_owned()];
     caption.extend(stages.iter().filter_map(longest_stage));
     Ok([figure, Figure::new(Name::Stages, caption, stages)])
 }
 
-/// Measures five sizes of blocks.
-pub(super) async fn block_size(lab: &mut Lab<'_>) -> anyhow::Result<Figure> {
-    let plan = lab.plan;
-    let quota = lab.plan.quota;
-    let steps = steps(lab, Name::BlockSize, |shape| {
+/// Measures block times for five block sizes.
+pub(super) async fn block_size(context: &mut Lab<'_>) -> anyhow::Result<Figure> {
+    let plan = context.plan;
+    let quota = context.plan.quota;
+    let steps = steps(context, Name::BlockSize, |shape| {
         plan.block_sizes(shape.variant).map(|count| (count, Shape { count, ..shape }))
     });
-    let setups = systems(lab, MEMBERS);
-    let points = sweep(lab, Name::BlockSize, "transactions", &setups, quota, &steps).await?;
-    let mut panels = new_panels(lab, Name::BlockSize, "transactions", quota);
+    let configs = systems(context, MEMBERS);
+    let points = sweep(context, Name::BlockSize, "transactions", &configs, quota, &steps).await?;
+    let mut panels = new_panels(context, Name::BlockSize, "transactions", quota);
     for (&(panel, x, _), point) in steps.iter().zip(&points) {
         add_systems(&mut panels[panel], x, point, quota);
     }
-    let fixed = format!("{DEFAULT_CONFLICT} % of conflict; {}.", cluster_size(lab));
-    Ok(Figure::new(Name::BlockSize, vec![fixed], panels))
+    let fixed_parameters = format!("{DEFAULT_CONFLICT} % of conflict; {}.", cluster_size(context));
+    Ok(Figure::new(Name::BlockSize, vec![fixed_parameters], panels))
 }
 
-/// Measures numbers of threads. There are no quotas, because threads need cores.
-pub(super) async fn threads(lab: &mut Lab<'_>) -> anyhow::Result<Figure> {
-    let cluster = match lab.hosts {
+/// Measures block times for several thread counts. There are no CPU quotas, because threads need
+/// cores.
+pub(super) async fn threads(context: &mut Lab<'_>) -> anyhow::Result<Figure> {
+    let cluster = match context.hosts {
         Some(_) => "the cluster of --hosts is left out".to_owned(),
-        None => cluster_size(lab),
+        None => cluster_size(context),
     };
-    let fixed = format!(
+    let fixed_parameters = format!(
         "{}; {DEFAULT_CONFLICT} % of conflict; {cluster}. The serial system always has one thread.",
-        block_sizes(lab, Name::Threads)
+        block_sizes(context, Name::Threads)
     );
     let mut figure = Figure::new(
         Name::Threads,
-        vec![fixed],
-        new_panels(lab, Name::Threads, "threads of each node", None),
+        vec![fixed_parameters],
+        new_panels(context, Name::Threads, "threads of each node", None),
     );
-    for threads in lab.plan.thread_counts() {
-        let steps = steps(lab, Name::Threads, |shape| [(threads, shape)]);
-        let mut setups = vec![Setup::serial(), Setup::node(ONE_NODE, threads)];
-        // The threads of a running cluster cannot be set.
-        if lab.hosts.is_none() {
-            setups.extend(clusters(MEMBERS).map(|setup| Setup { threads, ..setup }));
+    for threads in context.plan.thread_counts() {
+        let steps = steps(context, Name::Threads, |shape| [(threads, shape)]);
+        let mut configs = vec![Setup::serial(), Setup::node(ONE_NODE, threads)];
+        // The thread count of an external cluster cannot be set.
+        if context.hosts.is_none() {
+            configs.extend(clusters(MEMBERS).map(|config| Setup { threads, ..config }));
         }
-        let points = sweep(lab, Name::Threads, "per node", &setups, None, &steps).await?;
+        let points = sweep(context, Name::Threads, "per node", &configs, None, &steps).await?;
         for (&(panel, x, shape), point) in steps.iter().zip(&points) {
             add_systems(&mut figure.panels[panel], x, point, None);
-            if threads > 1 && threads == lab.plan.cores && shape.variant == lab.plan.heaviest() {
+            if threads > 1
+                && threads == context.plan.cores
+                && shape.variant == context.plan.heaviest()
+            {
                 let label = format!("one node, {threads} threads, no quota");
                 figure.comparisons.push(Comparison::new(point, ONE_NODE, label));
             }
@@ -108,23 +113,27 @@ pub(super) async fn threads(lab: &mut Lab<'_>) -> anyhow::Result<Figure> {
 
 /// Measures clusters of several sizes. Each size has its own session and serial node, so that few
 /// idle processes run beside it.
-pub(super) async fn members(lab: &mut Lab<'_>) -> anyhow::Result<Figure> {
-    let plan = lab.plan;
-    let quota = lab.plan.quota;
-    let fixed = format!("{}; {DEFAULT_CONFLICT} % of conflict.", block_sizes(lab, Name::Members));
-    let mut figure =
-        Figure::new(Name::Members, vec![fixed], new_panels(lab, Name::Members, "members", quota));
+pub(super) async fn members(context: &mut Lab<'_>) -> anyhow::Result<Figure> {
+    let plan = context.plan;
+    let quota = context.plan.quota;
+    let fixed_parameters =
+        format!("{}; {DEFAULT_CONFLICT} % of conflict.", block_sizes(context, Name::Members));
+    let mut figure = Figure::new(
+        Name::Members,
+        vec![fixed_parameters],
+        new_panels(context, Name::Members, "members", quota),
+    );
     for &size in &plan.members {
-        let steps = steps(lab, Name::Members, |shape| [(size.into(), shape)]);
-        let setups = systems(lab, size);
-        let points = sweep(lab, Name::Members, "members", &setups, quota, &steps).await?;
+        let steps = steps(context, Name::Members, |shape| [(size.into(), shape)]);
+        let configs = systems(context, size);
+        let points = sweep(context, Name::Members, "members", &configs, quota, &steps).await?;
         for (&(panel, x, shape), point) in steps.iter().zip(&points) {
             let panel = &mut figure.panels[panel];
             add_systems(panel, x, point, quota);
             let cpu = point.of(CLUSTER).iter().filter_map(|sample| sample.leader_cpu_ms);
             panel.add("leader's CPU", "ms", Style::Dashed(2), x, cpu);
             if Some(&size) == plan.members.last() && shape.variant == plan.heaviest() {
-                figure.comparisons.extend(compare_clusters(point, &setups));
+                figure.comparisons.extend(compare_clusters(point, &configs));
             }
         }
     }
@@ -132,17 +141,17 @@ pub(super) async fn members(lab: &mut Lab<'_>) -> anyhow::Result<Figure> {
 }
 
 /// Describes the CPU that the processes of a plot have.
-pub(super) fn cpu_note(lab: &Lab<'_>, quota: Option<u64>) -> String {
-    let cores = lab.plan.cores;
-    match (lab.hosts, quota) {
+pub(super) fn cpu_note(context: &Lab<'_>, quota: Option<u64>) -> String {
+    let cores = context.plan.cores;
+    match (context.hosts, quota) {
         (Some(_), _) => format!("Serial and one node: {cores} cores here. Cluster: --hosts."),
         (None, Some(percent)) => format!("Each process has {percent} % of a core."),
         (None, None) => format!("No CPU quotas: the members share {cores} cores."),
     }
 }
 
-/// Adds the CPU time of the busiest member. It is drawn where members share cores, because it does
-/// not depend on that.
+/// Adds the CPU time of the busiest member to a panel. It is drawn only without quotas, where
+/// members compete for cores, because CPU time is unaffected by that.
 pub(super) fn add_busiest<'a>(
     panel: &mut Panel,
     x: usize,
@@ -153,21 +162,21 @@ pub(super) fn add_busiest<'a>(
     panel.add(BUSIEST, "ms", style, x, samples.into_iter().filter_map(|s| s.busiest_cpu_ms));
 }
 
-/// Adds the block time of the serial node.
+/// Adds the block time of the serial node to a panel.
 pub(super) fn add_serial(panel: &mut Panel, x: usize, point: &Point) {
     panel.add(SERIAL, "ms", Style::Line(7), x, point.of(SERIAL).iter().map(|s| s.block_ms));
 }
 
 /// Returns the systems that a figure compares. Under a quota, several threads would share a part of
 /// one core, so the node with all threads is left out.
-fn systems(lab: &Lab<'_>, members: u16) -> Vec<Setup> {
-    let mut setups = vec![Setup::serial()];
-    setups.extend(lab.plan.quota.is_none().then(|| Setup::node(ONE_NODE, lab.plan.cores)));
-    match lab.hosts {
-        Some(_) => setups.push(Setup::cluster(CLUSTER, None)),
-        None => setups.extend(clusters(members)),
+fn systems(context: &Lab<'_>, members: u16) -> Vec<Setup> {
+    let mut configs = vec![Setup::serial()];
+    configs.extend(context.plan.quota.is_none().then(|| Setup::node(ONE_NODE, context.plan.cores)));
+    match context.hosts {
+        Some(_) => configs.push(Setup::cluster(CLUSTER, None)),
+        None => configs.extend(clusters(members)),
     }
-    setups
+    configs
 }
 
 /// Returns a local cluster for each of the modes `always` and `auto`.
@@ -176,47 +185,55 @@ fn clusters(members: u16) -> [Setup; 2] {
     [Setup::cluster(CLUSTER, Some(members)), auto]
 }
 
-fn compare_clusters(point: &Point, setups: &[Setup]) -> Vec<Comparison> {
-    let compare = |setup: &Setup| {
-        let label = match setup.members {
-            Some(members) => format!("{members} members, {}", setup.distribution),
+fn compare_clusters(point: &Point, configs: &[Setup]) -> Vec<Comparison> {
+    let compare = |config: &Setup| {
+        let label = match config.members {
+            Some(members) => format!("{members} members, {}", config.distribution),
             None => "the cluster of --hosts".to_owned(),
         };
-        Comparison::new(point, &setup.name, label)
+        Comparison::new(point, &config.name, label)
     };
-    setups.iter().filter(|setup| setup.members != Some(1)).map(compare).collect()
+    configs.iter().filter(|config| config.members != Some(1)).map(compare).collect()
 }
 
-fn block_sizes(lab: &Lab<'_>, name: Name) -> String {
-    let shapes = lab.plan.variants_of(name).into_iter().map(|variant| lab.plan.shape(variant));
+fn block_sizes(context: &Lab<'_>, name: Name) -> String {
+    let shapes =
+        context.plan.variants_of(name).into_iter().map(|variant| context.plan.shape(variant));
     let mut sizes: Vec<_> =
         shapes.map(|shape| format!("{} at weight {}", shape.count, shape.variant.weight)).collect();
     sizes.dedup();
     format!("Transactions of a block: {}", sizes.join(", "))
 }
 
-fn cluster_size(lab: &Lab<'_>) -> String {
+fn cluster_size(context: &Lab<'_>) -> String {
     format!(
         "the cluster has {} members",
-        lab.hosts.map_or_else(|| MEMBERS.into(), |hosts| hosts.count())
+        context.hosts.map_or_else(|| MEMBERS.into(), |hosts| hosts.count())
     )
 }
 
-fn new_panels(lab: &Lab<'_>, name: Name, x_label: &'static str, quota: Option<u64>) -> Vec<Panel> {
-    let panel = |variant| Panel::new(variant, x_label, cpu_note(lab, quota));
-    lab.plan.variants_of(name).into_iter().map(panel).collect()
+fn new_panels(
+    context: &Lab<'_>,
+    name: Name,
+    x_label: &'static str,
+    quota: Option<u64>,
+) -> Vec<Panel> {
+    let panel = |variant| Panel::new(variant, x_label, cpu_note(context, quota));
+    context.plan.variants_of(name).into_iter().map(panel).collect()
 }
 
-/// Returns the steps of every variant. `vary` derives each `x` and its block from the variant's
-/// usual block.
+/// Returns the sweep steps of every workload variant. `vary` derives each x value and its block
+/// shape from the variant's default shape.
 fn steps<I: IntoIterator<Item = (usize, Shape)>>(
-    lab: &Lab<'_>,
+    context: &Lab<'_>,
     name: Name,
     vary: impl Fn(Shape) -> I,
 ) -> Vec<Step> {
     let mut steps = Vec::new();
-    for (panel, variant) in lab.plan.variants_of(name).into_iter().enumerate() {
-        steps.extend(vary(lab.plan.shape(variant)).into_iter().map(|(x, shape)| (panel, x, shape)));
+    for (panel, variant) in context.plan.variants_of(name).into_iter().enumerate() {
+        steps.extend(
+            vary(context.plan.shape(variant)).into_iter().map(|(x, shape)| (panel, x, shape)),
+        );
     }
     steps
 }
@@ -224,31 +241,32 @@ fn steps<I: IntoIterator<Item = (usize, Shape)>>(
 /// Starts the systems and measures a point for each step. `unit` is that of `x`, for the names of
 /// the points.
 async fn sweep(
-    lab: &mut Lab<'_>,
+    context: &mut Lab<'_>,
     name: Name,
     unit: &str,
-    setups: &[Setup],
+    configs: &[Setup],
     quota: Option<u64>,
     steps: &[Step],
 ) -> anyhow::Result<Vec<Point>> {
-    let plan = lab.plan;
-    let progress = lab.progress;
-    let format = lab.format;
+    let plan = context.plan;
+    let progress = context.progress;
+    let format = context.format;
     let has_stages = name == Name::Conflicts && plan.figures.contains(&Name::Stages);
     let detail = if has_stages { Detail::Stages } else { Detail::Shares };
     let variants = plan.variants_of(name);
     let conditions = Conditions { variants: &variants, quota, has_crashes: false };
-    lab.with_session(setups, conditions, async |session| {
-        let mut points = Vec::new();
-        for &(_, x, shape) in steps {
-            let label = format!("{name} at {x} {unit}");
-            let point = session.measure(&label, shape, plan.repeats, detail).await?;
-            print_point(format, &label, &point, &progress.finish_point());
-            points.push(point);
-        }
-        Ok(points)
-    })
-    .await
+    context
+        .with_session(configs, conditions, async |session| {
+            let mut points = Vec::new();
+            for &(_, x, shape) in steps {
+                let label = format!("{name} at {x} {unit}");
+                let point = session.measure(&label, shape, plan.repeats, detail).await?;
+                print_point(format, &label, &point, &progress.finish_point());
+                points.push(point);
+            }
+            Ok(points)
+        })
+        .await
 }
 
 fn print_point(format: Format, label: &str, point: &Point, time_left: &str) {

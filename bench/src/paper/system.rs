@@ -14,11 +14,11 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-/// The stages of a block, in order.
+/// Names of the stages of block production, in order.
 pub(super) const STAGES: [&str; 7] =
     ["recover", "admit", "plan", "execute", "commit", "root", "replicate"];
 
-/// Nodes with the serial executor that checks them.
+/// A node or cluster that is measured, with the serial executor that verifies its blocks.
 pub(super) struct System {
     pub(super) name: String,
     pub(super) nodes: Nodes,
@@ -30,25 +30,27 @@ pub(super) struct System {
 /// The measurements of one block, in milliseconds.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Sample {
-    /// From picking the first transaction until a majority has applied the block.
+    /// Time from picking the first transaction until a majority has applied the block.
     pub(super) block_ms: f64,
-    /// CPU time of the leader until all members have applied the block; absent for a running
+    /// CPU time of the leader until all members have applied the block; absent for an external
     /// cluster.
     pub(super) leader_cpu_ms: Option<f64>,
-    /// The highest such CPU time among the members.
+    /// The highest CPU time of any member until all have applied the block.
     pub(super) busiest_cpu_ms: Option<f64>,
     /// Share of the transactions that followers executed; absent unless the detail includes it.
     pub(super) followers_percent: Option<f64>,
-    /// Share of the followers' outcomes that the leader kept; absent as above, and if followers
-    /// executed nothing.
+    /// Share of the followers' outcomes that the leader kept; absent unless the detail includes it
+    /// and followers executed something.
     pub(super) kept_percent: Option<f64>,
-    /// Executions of the busiest member for each transaction; absent unless the detail includes it.
+    /// The busiest member's number of executions, divided by the transaction count; absent unless
+    /// the detail includes it.
     pub(super) busiest_executions: Option<f64>,
     /// The time of each of [`STAGES`]; absent unless the detail includes it.
     pub(super) stages_ms: Option<[f64; 7]>,
 }
 
-/// The optional parts of a [`Sample`]. Each level includes the ones before it.
+/// Selects which optional fields of a block's measurement are collected. Each level includes the
+/// ones before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Detail {
     Time,
@@ -56,15 +58,15 @@ pub(super) enum Detail {
     Stages,
 }
 
-/// Members that die while a block is built.
+/// Specifies which members are killed while a block is built, and when.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Crash {
     pub(super) count: usize,
-    /// The leader is one of them.
+    /// Whether the leader is among the killed members.
     pub(super) has_leader: bool,
     /// Time from the request for the block to the kill.
     pub(super) delay: Duration,
-    /// Time after an election without a block, after which the request counts as lost.
+    /// Timeout for the new leader's block. After it, the mining request counts as lost.
     pub(super) patience: Duration,
 }
 
@@ -77,7 +79,8 @@ struct Timeline {
     stages: StageTimes,
 }
 
-/// Microseconds after the start of a timeline. Only the block's builder has `begun`.
+/// The times of a transaction's stages, in microseconds after the start of its timeline. Only the
+/// block's builder has `begun`.
 #[derive(Clone, Copy, Debug, Deserialize)]
 struct StageTimes {
     begun: Option<u64>,
@@ -182,7 +185,7 @@ impl System {
         // After an election, the sums are those of another member than the builder.
         if let Some(before) = sums_before.filter(|_| builder == leader) {
             let after = self.stage_sums_ms(leader, gateway).await?;
-            let [recover, plan, commit] = std::array::from_fn(|at| after[at] - before[at]);
+            let [recover, plan, commit] = std::array::from_fn(|index| after[index] - before[index]);
             let [cut, run, root] =
                 [build.cut_us, build.execute_us, build.root_us].map(|us| us / 1e3);
             let admit = fill_ms - recover;
@@ -234,16 +237,16 @@ impl System {
     /// Waits for the block of an interrupted request. A new leader builds it if the request reached
     /// the log, and a second request would discard that build. Only a lost request is repeated;
     /// the microseconds spent waiting for its block are returned.
-    async fn wait_for_successor(&mut self, patience: Duration) -> anyhow::Result<u64> {
+    async fn wait_for_successor(&mut self, timeout: Duration) -> anyhow::Result<u64> {
         self.nodes.leader().await?;
-        let elected = Instant::now();
+        let elected_at = Instant::now();
         let is_built = |all: &[Status]| all.iter().all(|status| status.pool_pending == 0);
         let is_over =
-            |all: &[Status]| is_built(all) || elected.elapsed() >= patience.min(STEP_WITHIN);
+            |all: &[Status]| is_built(all) || elected_at.elapsed() >= timeout.min(STEP_WITHIN);
         if is_built(&self.nodes.wait_until("new leader's block", is_over).await?) {
             return Ok(0);
         }
-        let idle_us = elected.elapsed().as_micros() as u64;
+        let idle_us = elected_at.elapsed().as_micros() as u64;
         self.nodes.command("evm_mine", json!([])).await?;
         Ok(idle_us)
     }
@@ -273,8 +276,12 @@ impl System {
     }
 
     /// Returns the lowest value that a majority of all members does not exceed.
-    fn of_majority(&self, timelines: &BTreeMap<u64, Timeline>, of: fn(&Timeline) -> u64) -> u64 {
-        let mut values: Vec<u64> = timelines.values().map(of).collect();
+    fn of_majority(
+        &self,
+        timelines: &BTreeMap<u64, Timeline>,
+        value_of: fn(&Timeline) -> u64,
+    ) -> u64 {
+        let mut values: Vec<u64> = timelines.values().map(value_of).collect();
         values.sort_unstable();
         values[self.nodes.count / 2]
     }
@@ -318,14 +325,14 @@ async fn poll<R: DeserializeOwned + Send, T: Send>(
     params: Value,
     find: impl Fn(R) -> Option<T> + Send,
 ) -> anyhow::Result<T> {
-    let until = Instant::now() + STEP_WITHIN;
+    let deadline = Instant::now() + STEP_WITHIN;
     loop {
         let result = client.call(method, params.clone()).await?;
         if let Some(found) = find(result) {
             return Ok(found);
         }
         ensure!(
-            Instant::now() < until,
+            Instant::now() < deadline,
             "the response to {method} from {} does not include the measured block",
             client.endpoint()
         );

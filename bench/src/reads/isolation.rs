@@ -25,9 +25,9 @@ use std::{
 };
 use tokio::{task::JoinSet, time::sleep};
 
-/// Calls in a request of the clients that send batches.
+/// Number of calls per request for the clients that send JSON-RPC batches.
 const BATCH_LEN: usize = 20;
-/// The pause between two measurements of a cheap read's latency.
+/// Interval between two measurements of a cheap read's latency.
 const PROBE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// `blockraft-bench isolation`
@@ -53,7 +53,8 @@ pub(crate) struct IsolationArgs {
     port: u16,
 }
 
-/// The results of the rows, up to the first election.
+/// The results of overloading the leader with each read method, up to the first that caused an
+/// election.
 #[derive(Debug, Default, Serialize)]
 struct Report {
     rows: Vec<Outcome>,
@@ -63,9 +64,9 @@ struct Report {
 struct Outcome {
     read: &'static str,
     elections: u64,
-    /// Median latency of `eth_getBalance` beside the load.
+    /// Median latency of `eth_getBalance` under the load.
     balance_ms: f64,
-    /// Median latency of an `eth_getLogs` without a result beside the load.
+    /// Median latency of an `eth_getLogs` without matches under the load.
     logs_ms: f64,
 }
 
@@ -129,8 +130,8 @@ async fn term(node: &mut Node) -> anyhow::Result<u64> {
     Ok(node.client.call::<Status>("blockraft_status", json!([])).await?.term)
 }
 
-/// Lets the clients repeat a row, and returns the median latencies of two cheap reads in
-/// milliseconds.
+/// Overloads the node with clients that repeat one read, and returns the median latencies of two
+/// cheap reads in milliseconds.
 async fn load(node: &mut Node, row: &Row, args: &IsolationArgs) -> anyhow::Result<[f64; 2]> {
     // The clients do not parse responses, because an overloaded node may refuse their requests.
     node.read(row, &row.variants[0]).await?;
@@ -146,18 +147,18 @@ async fn load(node: &mut Node, row: &Row, args: &IsolationArgs) -> anyhow::Resul
         };
         clients.spawn(repeat(node.client.endpoint().clone(), requests));
     }
-    let end = Instant::now() + Duration::from_secs(args.seconds.into());
+    let deadline = Instant::now() + Duration::from_secs(args.seconds.into());
     let mut latencies = [Vec::new(), Vec::new()];
     let probes = [
         ("eth_getBalance", json!([node.user, "latest"])),
         ("eth_getLogs", json!([{"fromBlock": "0x0", "address": rows::UNUSED}])),
     ];
-    while Instant::now() < end {
+    while Instant::now() < deadline {
         sleep(PROBE_INTERVAL).await;
         for ((method, params), latencies) in probes.iter().zip(&mut latencies) {
-            let start = Instant::now();
+            let started_at = Instant::now();
             node.client.call::<Value>(method, params.clone()).await?;
-            latencies.push(start.elapsed().as_secs_f64() * 1e3);
+            latencies.push(started_at.elapsed().as_secs_f64() * 1e3);
         }
         if let Some(ended) = clients.try_join_next() {
             let Err(error) = ended?;

@@ -26,18 +26,18 @@ use std::{
 };
 use tokio::time::{sleep, timeout};
 
-/// The least CPU time of a round of requests, in milliseconds.
+/// Minimum server CPU time of a measured round of requests, in milliseconds.
 const ROUND_MS: f64 = 15.0;
-/// Background work has ended once a node is idle for this long.
+/// How long a node must be idle before its background work counts as finished.
 const IDLE_TIME: Duration = Duration::from_millis(300);
-/// An idle node uses less than this share of a core.
+/// The share of a core below which a node counts as idle.
 const IDLE_CORE_SHARE: f64 = 0.04;
-/// The time within which BlockRaFT writes a block with transactions.
+/// The time within which BlockRaFT persists a block that has transactions.
 const WRITE_DELAY: Duration = Duration::from_secs(5);
-/// The input of a transaction that fills a segment, in bytes.
+/// Input size in bytes of the transactions that are sent to fill a segment file.
 const FILLER_BYTES: usize = 120_000;
 
-/// `blockraft dev`, anvil, or the leader of a devnet.
+/// The node whose reads are measured: `blockraft dev`, anvil, or the leader of a devnet.
 pub(super) struct Node {
     pub(super) name: &'static str,
     pub(super) client: Client,
@@ -166,7 +166,8 @@ impl Node {
         Ok(block)
     }
 
-    /// Moves the blocks so far into a segment, and out of the 128 that stay in memory.
+    /// Mines filler blocks until the existing blocks are in a segment file, and no longer among the
+    /// latest 128 that stay in memory.
     pub(super) async fn seal(&mut self) -> anyhow::Result<()> {
         let data = Bytes::from(vec![0; FILLER_BYTES]);
         let filler = json!([{"from": self.user, "to": self.user, "gas": "0x200000", "data": data}]);
@@ -188,7 +189,7 @@ impl Node {
         self.settle(IDLE_TIME).await
     }
 
-    /// Sends one request of a row, and checks the shape of its result.
+    /// Sends one read request, and checks the shape of its result.
     pub(super) async fn read(&mut self, row: &Row, params: &Value) -> anyhow::Result<()> {
         let result = self.call(row.method, params.clone()).await?;
         let len = result.as_array().map(Vec::len);
@@ -201,7 +202,8 @@ impl Node {
         Ok(())
     }
 
-    /// Returns the CPU time of a row's request, as the median of three rounds.
+    /// Returns the server's CPU time for one read request in milliseconds, as the median of three
+    /// rounds.
     pub(super) async fn cost_ms(&mut self, row: &Row) -> anyhow::Result<f64> {
         let mut variants = row.variants.iter().cycle();
         let mut rounds = Vec::new();
@@ -219,8 +221,9 @@ impl Node {
         Ok(median(rounds))
     }
 
-    /// Returns the CPU time of mining a block while `count` clients have a subscription. It is the
-    /// least of one block for each batch, because background work falls into some of them.
+    /// Returns the CPU time of mining a block while `count` clients have a subscription. One block
+    /// is mined for each batch and the minimum is returned, because background work inflates some
+    /// of them.
     pub(super) async fn block_cost_ms(
         &mut self,
         batches: &[&[SignedTx]],
@@ -237,7 +240,7 @@ impl Node {
                 .await?;
             subscribers.push((client, subscription));
         }
-        let mut least = f64::INFINITY;
+        let mut min_cpu_ms = f64::INFINITY;
         for batch in batches {
             self.fill(batch).await?;
             self.settle(IDLE_TIME).await?;
@@ -250,11 +253,11 @@ impl Node {
                     )??;
                 }
             }
-            // Subscribers that a block does not concern give no sign of completion.
+            // Subscribers whose filter does not match get no notification that signals completion.
             self.settle(IDLE_TIME / 10).await?;
-            least = least.min(self.cpu_ms()? - before);
+            min_cpu_ms = min_cpu_ms.min(self.cpu_ms()? - before);
         }
-        Ok(least)
+        Ok(min_cpu_ms)
     }
 
     /// Returns the median CPU time of an estimate at `pending` directly after a send, with these

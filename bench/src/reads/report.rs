@@ -4,7 +4,7 @@ use crate::{scenario::ScenarioReport, table::TableLayout};
 use serde::Serialize;
 use std::fmt;
 
-/// All figures, in the order of their measurement.
+/// The server's CPU time for each read, program and block size, in the order of measurement.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Report {
     cells: Vec<Cell>,
@@ -50,11 +50,11 @@ impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let columns = self.distinct(|it| it.column.as_str());
         let sizes = self.distinct(|it| it.block_size);
-        let named: Vec<_> = sizes.iter().map(usize::to_string).collect();
+        let size_labels: Vec<_> = sizes.iter().map(usize::to_string).collect();
         writeln!(
             f,
             "Milliseconds of server CPU per request, for blocks of {} transactions.\n",
-            named.join("/")
+            size_labels.join("/")
         )?;
         let headings = [&["read"], &columns[..]].concat();
         let table = TableLayout::Markdown(&headings);

@@ -1,4 +1,4 @@
-//! The requests of each row.
+//! The JSON-RPC read requests that are measured. Each case is one row of the report.
 
 use crate::rpc::Client;
 use alloy_primitives::{Address, B256, Bytes, U64, U256, address};
@@ -7,7 +7,7 @@ use anyhow::ensure;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-/// Blocks in a query of a range.
+/// Number of blocks that a range query covers.
 pub(super) const SPAN: usize = 5;
 /// A contract that one transaction of each block calls, and that emits a log.
 pub(super) const RARE: Address = Address::repeat_byte(0xa1);
@@ -23,7 +23,7 @@ sol! {
     function transfer(address to, uint256 value);
 }
 
-/// A mined block.
+/// The number and transaction hashes of a mined block.
 #[derive(Deserialize)]
 pub(super) struct Block {
     pub(super) number: U64,
@@ -31,19 +31,19 @@ pub(super) struct Block {
 }
 
 impl Block {
-    /// Returns a transfer at the end of the block. The very last transaction may be the call of
-    /// [`RARE`].
+    /// Returns the hash of a token transfer near the end of the block. The very last transaction
+    /// may be the call of [`RARE`].
     pub(super) fn late_transfer(&self) -> B256 {
         self.transactions[self.transactions.len() - 2]
     }
 }
 
-/// One method, and the parameters that its requests rotate through.
+/// A read to measure: one RPC method, and the parameters that its requests rotate through.
 pub(super) struct Row {
     pub(super) label: &'static str,
     pub(super) method: &'static str,
     pub(super) variants: Vec<Value>,
-    /// The length of each result, if it is a list.
+    /// The expected length of each result, if it is a list.
     pub(super) len: Option<usize>,
 }
 
@@ -67,7 +67,7 @@ struct TransferLog {
     topics: [B256; 3],
 }
 
-/// Returns the rows that read a recent state.
+/// Returns the measured requests that read recent state.
 pub(super) async fn of_state(
     client: &mut Client,
     user: Address,
@@ -119,7 +119,8 @@ pub(super) async fn of_state(
     ])
 }
 
-/// Returns the rows that read blocks, which are measured before and after sealing.
+/// Returns the measured requests that read blocks. They run before and after the blocks move into a
+/// segment file.
 pub(super) fn of_blocks(user: Address, blocks: &[Block]) -> Vec<Row> {
     let hashes = || blocks.iter().map(|block| json!([block.late_transfer()]));
     let span_ends = || blocks.chunks(SPAN).map(|span| span[SPAN - 1].number.to::<u64>());

@@ -1,4 +1,4 @@
-//! The page: one file without scripts, which needs no network.
+//! Renders the comparison report as one self-contained HTML file without scripts.
 
 use super::Data;
 use crate::{
@@ -8,19 +8,19 @@ use crate::{
 };
 use std::fmt::{Display, Write};
 
-/// A bar with its spread.
+/// One program's bar in a chart, with the range of its measurements.
 struct Bar {
     name: String,
     spread: Spread,
     is_ours: bool,
 }
 
-/// Width of a chart's bars, in its own units.
+/// Maximum width of a chart's bars, in SVG units.
 const BAR_WIDTH: f64 = 420.0;
-/// Height of a row.
+/// Height of one row of a bar chart, in SVG units.
 const ROW_HEIGHT: usize = 30;
 
-/// The whole page.
+/// Renders the complete HTML page.
 pub(super) fn html(data: &Data) -> String {
     let mut page = String::new();
     write_page(&mut page, data).expect("writing to a string does not fail");
@@ -62,9 +62,9 @@ fn write_page(page: &mut String, data: &Data) -> std::fmt::Result {
     Ok(())
 }
 
-/// A bar for each program, ours first.
-fn bars(file: &Workloads, of: fn(&Report) -> f64, scale: f64) -> Vec<Bar> {
-    let ours = file.blockraft.iter().map(|ClusterRuns { nodes, runs, .. }| {
+/// Returns a chart bar for each measured program, BlockRaFT's first.
+fn bars(file: &Workloads, metric: fn(&Report) -> f64, scale: f64) -> Vec<Bar> {
+    let blockraft_runs = file.blockraft.iter().map(|ClusterRuns { nodes, runs, .. }| {
         let name = if *nodes == 1 {
             "blockraft dev".to_owned()
         } else {
@@ -74,18 +74,18 @@ fn bars(file: &Workloads, of: fn(&Report) -> f64, scale: f64) -> Vec<Bar> {
     });
     let others = [("anvil", &file.anvil), ("Hardhat's node", &file.hardhat)];
     let others = others.into_iter().map(|(name, runs)| (name.to_owned(), runs, false));
-    let measured = ours.chain(others).filter(|(_, runs, _)| !runs.is_empty());
+    let measured = blockraft_runs.chain(others).filter(|(_, runs, _)| !runs.is_empty());
     let bar = |(name, runs, is_ours): (String, &Vec<Report>, bool)| {
-        let spread = Spread::of(runs.iter().map(|report| of(report) * scale));
+        let spread = Spread::of(runs.iter().map(|report| metric(report) * scale));
         Bar { name, spread, is_ours }
     };
     measured.map(bar).collect()
 }
 
-/// Horizontal bars, with a line from the least to the greatest value of each.
+/// Writes a horizontal bar chart, with a whisker from the minimum to the maximum of each bar.
 fn chart(page: &mut String, title: &str, bars: &[Bar]) -> std::fmt::Result {
-    let most = bars.iter().map(|bar| bar.spread.max).fold(f64::MIN_POSITIVE, f64::max);
-    let x = |value: f64| 160.0 + value / most * BAR_WIDTH;
+    let max_value = bars.iter().map(|bar| bar.spread.max).fold(f64::MIN_POSITIVE, f64::max);
+    let x = |value: f64| 160.0 + value / max_value * BAR_WIDTH;
     let height = bars.len() * ROW_HEIGHT;
     let title = escape(title);
     writeln!(
@@ -118,7 +118,7 @@ fn chart(page: &mut String, title: &str, bars: &[Bar]) -> std::fmt::Result {
     Ok(())
 }
 
-/// Three digits, or all of a whole number.
+/// Formats a number with about three significant digits. The integer part is never shortened.
 pub(crate) fn number(value: f64) -> String {
     match value {
         value if value >= 100.0 => format!("{value:.0}"),

@@ -3,7 +3,8 @@
 use serde::Deserialize;
 use std::fmt;
 
-/// The texts of geth and anvil for errors that have no code of their own, in lower case.
+/// Lower-case fragments of geth's and anvil's error messages, which classify errors that have no
+/// specific code.
 const STANDARD_TEXTS: [(&str, ErrorKind); 5] = [
     ("pool is full", ErrorKind::Transient),
     ("already known", ErrorKind::Duplicate),

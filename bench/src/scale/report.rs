@@ -27,7 +27,7 @@ const TABLE: TableLayout<'static> = TableLayout::FixedWidth(&[
     Column::Trailing("throttled"),
 ]);
 
-/// One workload on one cluster.
+/// The measurements of one run of a workload on one cluster.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Run {
@@ -38,25 +38,25 @@ pub(crate) struct Run {
     /// Whether the cluster ran with `--distribution off`.
     pub(crate) is_sharing_off: bool,
     pub(crate) leader: u64,
-    /// Included transactions a second.
+    /// Included transactions per second.
     pub(crate) rate: f64,
-    /// CPU of each node for each transaction, microseconds, by id.
+    /// CPU time per transaction of each node in microseconds, in the order of node ids.
     pub(crate) cpu_us: Vec<f64>,
     pub(crate) loader_us: f64,
-    /// Periods in which a node wanted more than its share.
+    /// For each node, the number of quota periods in which it was throttled.
     pub(crate) throttled: Vec<u64>,
     pub(crate) loader_throttled: u64,
-    /// Written to the leader's log.
+    /// Bytes written to the leader's Raft log.
     pub(crate) log_bytes: u64,
-    /// Sent by all nodes to one another.
+    /// Bytes that all nodes sent to each other.
     pub(crate) wire_bytes: u64,
-    /// Transactions whose outcome from a follower the leader kept.
+    /// Number of transactions that a follower executed and whose outcome the leader kept.
     pub(crate) shared: u64,
-    /// Size of the raw transactions.
+    /// Total size of the raw transactions, in bytes.
     pub(crate) raw_bytes: u64,
     pub(crate) transactions: u64,
     pub(crate) blocks: u64,
-    /// Every transaction was included once and succeeded.
+    /// Whether every transaction was included once and succeeded.
     pub(crate) clean: bool,
 }
 
@@ -110,7 +110,7 @@ impl fmt::Display for Run {
     }
 }
 
-/// A fixed loop before each run.
+/// The range of CPU speeds, in hashes per millisecond, that a fixed loop measured before each run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Calibration {
@@ -119,7 +119,7 @@ pub(crate) struct Calibration {
 }
 
 impl Calibration {
-    /// Hashes a millisecond.
+    /// Records one measured speed, in hashes per millisecond.
     pub(crate) fn add(&mut self, rate: f64) {
         self.min = if self.min == 0.0 { rate } else { self.min.min(rate) };
         self.max = self.max.max(rate);
@@ -130,7 +130,8 @@ impl Calibration {
     }
 }
 
-/// A [`stats::Spread`] with the field names of this command's JSON report.
+/// The median, minimum and maximum of repeated measurements, with the field names of this command's
+/// JSON report.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub(crate) struct Spread {
     median: f64,
@@ -145,7 +146,7 @@ impl Spread {
     }
 }
 
-/// All runs of one setup.
+/// A row of the scaling report, which aggregates all runs of one configuration.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Row {
@@ -154,17 +155,17 @@ struct Row {
     quota: u64,
     is_sharing_off: bool,
     rate: Spread,
-    /// Rate over that of the workload's first setup.
+    /// Throughput relative to the workload's first configuration.
     ratio: f64,
-    /// Rate over that of one node with the CPU of all members; absent for a single node, and where
-    /// that was not measured.
+    /// Throughput relative to one node with the CPU of all members; absent for a single node, and
+    /// where that was not measured.
     ratio_at_equal_cpu: Option<f64>,
     /// CPU time of all nodes together, in microseconds.
     cpu_us: Spread,
     leader_percent: Spread,
     log_ratio: Spread,
     wire_bytes_per_tx: Spread,
-    /// Transactions whose outcome from a follower the leader kept.
+    /// Percentage of transactions that a follower executed and whose outcome the leader kept.
     shared_percent: Spread,
     /// Whether the CPU quota was the bottleneck of every node in every run.
     throttled: bool,
@@ -194,8 +195,8 @@ impl Mean {
         }
         let mut means = Vec::new();
         for (nodes, pairs) in logarithms {
-            let mean = |at: usize| {
-                (pairs.iter().map(|pair| pair[at]).sum::<f64>() / pairs.len() as f64).exp()
+            let mean = |index: usize| {
+                (pairs.iter().map(|pair| pair[index]).sum::<f64>() / pairs.len() as f64).exp()
             };
             means.push(Self { nodes, ratio: mean(0), ratio_without_sharing: mean(1) });
         }
@@ -203,7 +204,7 @@ impl Mean {
     }
 }
 
-/// The command's result.
+/// The result of the `scale` command.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Scale {
@@ -214,7 +215,7 @@ pub(crate) struct Scale {
 }
 
 impl Scale {
-    /// Puts runs of one setup together. There is at least one run.
+    /// Aggregates the runs into one row for each configuration. There must be at least one run.
     pub(crate) fn of(runs: Vec<Run>, calibration: Calibration) -> Self {
         let mut order = Vec::new();
         for run in &runs {
@@ -225,12 +226,13 @@ impl Scale {
         }
         let mut first_rates = BTreeMap::new();
         let rows = order.into_iter().map(|(workload, nodes, quota, is_sharing_off)| {
-            let of_setup: Vec<&Run> = runs
+            let config_runs: Vec<&Run> = runs
                 .iter()
                 .filter(|r| r.workload == workload && r.nodes == nodes && r.quota == quota)
                 .filter(|run| run.is_sharing_off == is_sharing_off)
                 .collect();
-            let spread = |value: fn(&Run) -> f64| Spread::of(of_setup.iter().map(|run| value(run)));
+            let spread =
+                |value: fn(&Run) -> f64| Spread::of(config_runs.iter().map(|run| value(run)));
             let rate = spread(|run| run.rate);
             let first = *first_rates.entry(workload.clone()).or_insert(rate.median);
             let whole = |run: &&Run| {
@@ -250,8 +252,8 @@ impl Scale {
                 log_ratio: spread(Run::log_ratio),
                 wire_bytes_per_tx: spread(Run::wire_bytes_per_tx),
                 shared_percent: spread(Run::shared_percent),
-                throttled: of_setup.iter().all(|run| run.is_throttled()),
-                loader_throttled: of_setup.iter().any(|run| run.loader_throttled > 0),
+                throttled: config_runs.iter().all(|run| run.is_throttled()),
+                loader_throttled: config_runs.iter().any(|run| run.loader_throttled > 0),
                 workload,
             }
         });
@@ -272,7 +274,7 @@ impl fmt::Display for Scale {
         for row in &self.rows {
             let spread = |s: &Spread| format!("{:.0} ({:.0}-{:.0})", s.median, s.min, s.max);
             let nodes = format!("{}{}", row.nodes, if row.is_sharing_off { " off" } else { "" });
-            let held = if row.quota == 0 {
+            let throttling = if row.quota == 0 {
                 "no quota"
             } else if !row.throttled {
                 "NOT ALL NODES: the quota did not bind"
@@ -294,7 +296,7 @@ impl fmt::Display for Scale {
                 &format!("{:.2}", row.log_ratio.median),
                 &format!("{:.0}", row.wire_bytes_per_tx.median),
                 &format!("{:.0}%", row.shared_percent.median),
-                held,
+                throttling,
             ]);
             writeln!(f, "{line}")?;
         }

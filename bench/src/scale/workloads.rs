@@ -16,7 +16,7 @@ use std::{collections::BTreeMap, fmt, sync::LazyLock};
 pub(super) enum WorkloadKind {
     /// A workload of `gen`.
     Synthetic(Kind),
-    /// Traffic of contracts from npm.
+    /// Calls of real contracts, whose code comes from npm packages.
     Real(Traffic),
 }
 

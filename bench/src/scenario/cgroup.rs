@@ -1,4 +1,5 @@
-//! Control groups that limit each process to a share of a core, and their removal in any case.
+//! Control groups that limit each process to a share of a core. They are removed on drop, or by the
+//! next run if this one is killed.
 //!
 //! Supports cgroup v1 (a `cpu` hierarchy) and v2 (a unified hierarchy with the `cpu` controller). A
 //! short period makes a small quota behave like a slow processor, and not like one that stalls for
@@ -11,35 +12,36 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Length of the period over which a share is counted, microseconds.
+/// Length of the period over which a CPU quota is enforced, in microseconds.
 pub(crate) const PERIOD_US: u64 = 10_000;
-/// The kernel takes no smaller share of a period, microseconds: the period of a tiny share is
-/// longer.
+/// The smallest CPU quota per period that the kernel accepts, in microseconds. A tiny share
+/// therefore needs a longer period.
 const QUOTA_US_MIN: u64 = 1_000;
 /// Name prefix of the parent group; this process's id follows.
 const NAME: &str = "blockraft-scale-";
 /// How long a group may stay busy after its last process has ended.
 const REMOVE_WITHIN: Duration = Duration::from_secs(5);
 
-/// Which interface the system has.
+/// The version of the kernel's cgroup interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Version {
     One,
     Two,
 }
 
-/// The groups of one run. Dropping them moves this process back and removes them.
+/// The control groups of one run, under a common parent. Dropping the value moves this process back
+/// to its original group and removes them.
 #[derive(Debug)]
 pub(crate) struct Groups {
     version: Version,
-    /// Holds the others.
+    /// The parent cgroup of all groups of this run.
     top: PathBuf,
     /// The cgroup that this process was in originally.
     home: PathBuf,
     made: Vec<PathBuf>,
 }
 
-/// One group.
+/// A control group that limits the CPU time of its processes.
 #[derive(Clone, Debug)]
 pub(crate) struct Group {
     version: Version,
@@ -47,8 +49,8 @@ pub(crate) struct Group {
 }
 
 impl Groups {
-    /// Finds the system's `cpu` controller, removes what a killed run has left there, and makes the
-    /// group that holds the others.
+    /// Finds the system's `cpu` controller, removes the groups that killed runs left behind, and
+    /// creates the parent group.
     pub(crate) fn new() -> anyhow::Result<Self> {
         let mounts = fs::read_to_string("/proc/mounts").context("cannot read /proc/mounts")?;
         let (version, root) = controller(&mounts).context(
@@ -73,7 +75,7 @@ impl Groups {
         Ok(groups)
     }
 
-    /// A new group without a limit.
+    /// Creates a child control group without a CPU limit.
     pub(crate) fn make(&mut self, name: &str) -> anyhow::Result<Group> {
         let path = self.top.join(name);
         fs::create_dir(&path).with_context(|| format!("cannot create {}", path.display()))?;
@@ -86,7 +88,7 @@ impl Groups {
         join(&group.path)
     }
 
-    /// Moves this process back to where it was.
+    /// Moves this process back to its original control group.
     pub(crate) fn leave(&self) -> anyhow::Result<()> {
         join(&self.home)
     }
@@ -110,12 +112,12 @@ impl Drop for Groups {
 }
 
 impl Group {
-    /// The file that a process writes its id to when it enters.
+    /// Returns the path of `cgroup.procs`, to which a process id is written to join the group.
     pub(crate) fn procs(&self) -> PathBuf {
         self.path.join("cgroup.procs")
     }
 
-    /// Percent of one core from now on; `None` for as much as there is.
+    /// Sets the group's CPU quota in percent of one core. `None` removes the limit.
     pub(crate) fn limit(&self, percent: Option<u64>) -> anyhow::Result<()> {
         let (period, quota) = period_and_quota(percent);
         match self.version {
@@ -131,7 +133,7 @@ impl Group {
         }
     }
 
-    /// Periods in which the group wanted more than its share.
+    /// Returns the number of periods in which the group was throttled by its CPU quota.
     pub(crate) fn throttled(&self) -> anyhow::Result<u64> {
         let path = self.path.join("cpu.stat");
         let text = fs::read_to_string(&path).with_context(|| path.display().to_string())?;
@@ -158,12 +160,13 @@ fn join(group: &Path) -> anyhow::Result<()> {
         .with_context(|| format!("cannot move the process into cgroup {}", group.display()))
 }
 
-/// A process that was just killed keeps its group busy for a moment.
+/// Removes a control group, with retries, because a process that was just killed keeps its group
+/// busy for a moment.
 fn remove(path: &Path) -> anyhow::Result<()> {
-    let until = Instant::now() + REMOVE_WITHIN;
+    let deadline = Instant::now() + REMOVE_WITHIN;
     loop {
         match fs::remove_dir(path) {
-            Err(_) if Instant::now() < until && path.exists() => {
+            Err(_) if Instant::now() < deadline && path.exists() => {
                 std::thread::sleep(Duration::from_millis(20));
             }
             Err(error) if path.exists() => {
@@ -184,22 +187,24 @@ fn remove_leftovers(root: &Path) {
         }
         let children = fs::read_dir(entry.path()).into_iter().flatten().flatten();
         for child in children.filter(|child| child.path().is_dir()) {
-            // Left for an operator to look at when something still runs in it.
+            // A group that still has a process remains, for an operator to inspect.
             let _ = fs::remove_dir(child.path());
         }
         let _ = fs::remove_dir(entry.path());
     }
 }
 
-/// The first `cpu` hierarchy of version 1, or else the hierarchy of version 2 if it can limit CPU.
+/// Returns the mount point of the first cgroup v1 `cpu` hierarchy, or else of the cgroup v2
+/// hierarchy.
 fn controller(mounts: &str) -> Option<(Version, PathBuf)> {
     let fields = || mounts.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
-    let one = fields().find(|mount| {
+    let v1_mount = fields().find(|mount| {
         matches!(mount[..], [_, _, "cgroup", options, ..] if options.split(',').any(|o| o == "cpu"))
     });
-    let two = || fields().find(|mount| matches!(mount[..], [_, _, "cgroup2", ..]));
-    one.map(|mount| (Version::One, mount[1].into()))
-        .or_else(|| two().map(|mount| (Version::Two, mount[1].into())))
+    let v2_mount = || fields().find(|mount| matches!(mount[..], [_, _, "cgroup2", ..]));
+    v1_mount
+        .map(|mount| (Version::One, mount[1].into()))
+        .or_else(|| v2_mount().map(|mount| (Version::Two, mount[1].into())))
 }
 
 fn own_group(version: Version, root: &Path) -> PathBuf {
@@ -207,16 +212,16 @@ fn own_group(version: Version, root: &Path) -> PathBuf {
     root.join(own_path(version, &text).unwrap_or("").trim_start_matches('/'))
 }
 
-/// This process's place in the hierarchy, from `/proc/self/cgroup`.
+/// Parses this process's cgroup path from the text of `/proc/self/cgroup`.
 fn own_path(version: Version, text: &str) -> Option<&str> {
     text.lines().find_map(|line| {
         let (_, rest) = line.split_once(':')?;
         let (controllers, path) = rest.split_once(':')?;
-        let is_it = match version {
+        let is_cpu_hierarchy = match version {
             Version::One => controllers.split(',').any(|name| name == "cpu"),
             Version::Two => controllers.is_empty(),
         };
-        is_it.then_some(path)
+        is_cpu_hierarchy.then_some(path)
     })
 }
 

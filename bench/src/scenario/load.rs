@@ -27,12 +27,12 @@ use std::{
 };
 use tokio::task::JoinSet;
 
-/// Connections of the load.
+/// Number of connections over which the load is sent.
 const CONNECTIONS: usize = 18;
-/// How long the last receipts may take.
+/// Timeout for the remaining receipts after sending has stopped.
 const RECEIPTS_WITHIN: Duration = Duration::from_secs(60);
 
-/// A load that is being sent.
+/// A steady load of transfers that is sent in the background while a scenario runs.
 #[derive(Debug)]
 pub(crate) struct RunningLoad {
     load: Arc<Load>,
@@ -64,7 +64,7 @@ impl RunningLoad {
         Ok(Self { load, lanes })
     }
 
-    /// Fails if all was sent already.
+    /// Fails if the load has already finished.
     pub(crate) fn check(&mut self) -> anyhow::Result<()> {
         ensure!(
             self.lanes.try_join_next().is_none(),
@@ -73,46 +73,48 @@ impl RunningLoad {
         Ok(())
     }
 
-    /// Stops sending, waits for every receipt and for all members to reach one height, and
-    /// compares.
+    /// Stops sending, waits for every receipt and for all members to reach one height, and verifies
+    /// that they have the same chain.
     pub(crate) async fn finish(self, cluster: &mut Cluster) -> anyhow::Result<LoadReport> {
         let report = self.confirm(&cluster.endpoints()).await?;
         check_agreement(cluster, report.height).await?;
         Ok(report)
     }
 
-    /// Stops sending, and waits for every receipt at nodes that keep all blocks.
+    /// Stops sending, and waits for every receipt at `endpoints`, which must retain all blocks.
     pub(crate) async fn confirm(mut self, endpoints: &[Endpoint]) -> anyhow::Result<LoadReport> {
         self.load.stop.store(true, Ordering::Relaxed);
-        let lanes = self.lanes.join_next().await.expect("the load was still running")?;
-        let expected = expected_hashes(&self.load, &lanes.sent);
+        let submissions = self.lanes.join_next().await.expect("the load was still running")?;
+        let expected = expected_hashes(&self.load, &submissions.sent);
         let mut node = AnyNode::new(endpoints);
-        let until = Instant::now() + RECEIPTS_WITHIN;
+        let deadline = Instant::now() + RECEIPTS_WITHIN;
         let (height, receipts) = loop {
             let head = node.head().await?;
             let receipts = Receipts::read(&mut node, 1, head).await?;
-            if receipts.check(&expected).lost.is_empty() || Instant::now() >= until {
+            if receipts.check(&expected).lost.is_empty() || Instant::now() >= deadline {
                 break (head, receipts);
             }
             tokio::time::sleep(Duration::from_millis(500)).await;
         };
-        let confirmed = receipts.check(&expected);
-        let count = |wanted: Verdict| lanes.sent.iter().filter(|s| s.verdict == wanted).count();
+        let summary = receipts.check(&expected);
+        let count =
+            |wanted: Verdict| submissions.sent.iter().filter(|s| s.verdict == wanted).count();
         let refusal = |verdict: &Verdict| match verdict {
             Verdict::Rejected(text) => Some(text.clone()),
             _ => None,
         };
-        let refusals: Vec<_> = lanes.sent.iter().filter_map(|s| refusal(&s.verdict)).collect();
+        let refusals: Vec<_> =
+            submissions.sent.iter().filter_map(|s| refusal(&s.verdict)).collect();
         Ok(LoadReport {
-            sent: lanes.sent.len(),
+            sent: submissions.sent.len(),
             acked: count(Verdict::Acked),
             known: count(Verdict::Known),
             rejected: refusals.len(),
             refusals: refusals.into_iter().take(5).collect(),
-            retries: lanes.retries,
-            ack: Latency::of(lanes.sent.iter().map(|s| s.until_us.saturating_sub(s.from_us))),
-            lost: confirmed.lost.len(),
-            failed: confirmed.failed.len(),
+            retries: submissions.retries,
+            ack: Latency::of(submissions.sent.iter().map(|s| s.until_us.saturating_sub(s.from_us))),
+            lost: summary.lost.len(),
+            failed: summary.failed.len(),
             duplicated: receipts.duplicates.len(),
             height,
         })
@@ -123,32 +125,32 @@ impl RunningLoad {
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct LoadReport {
-    /// Transactions sent.
+    /// Number of transactions that were sent.
     pub(crate) sent: usize,
-    /// Answered with their hash.
+    /// Number of transactions that were acknowledged with their hash.
     pub(crate) acked: usize,
-    /// Repeated, then found to be known.
+    /// Number of transactions that the node already knew when they were retried.
     pub(crate) known: usize,
     /// Number of transactions that were rejected permanently.
     pub(crate) rejected: usize,
-    /// The first refusals.
+    /// Error messages of the first few refused transactions.
     pub(crate) refusals: Vec<String>,
-    /// Requests repeated.
+    /// Number of requests that were retried.
     pub(crate) retries: u64,
     /// Latency from a transaction's scheduled time to its response, including retries.
     pub(crate) ack: Latency,
-    /// Acknowledged, without a receipt.
+    /// Number of acknowledged transactions without a receipt.
     pub(crate) lost: usize,
-    /// Acknowledged, with a receipt of status 0.
+    /// Number of acknowledged transactions whose receipt has status 0.
     pub(crate) failed: usize,
     /// Number of transactions with more than one receipt.
     pub(crate) duplicated: usize,
-    /// Last block; all members agree on hash and state root up to it.
+    /// Number of the last block. All members agree on hash and state root up to it.
     pub(crate) height: u64,
 }
 
 impl LoadReport {
-    /// Whether every transaction was taken and ran once.
+    /// Returns whether no transaction was refused, lost, failed or included twice.
     pub(crate) fn is_whole(&self) -> bool {
         self.rejected + self.lost + self.failed + self.duplicated == 0
     }

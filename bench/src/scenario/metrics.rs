@@ -1,4 +1,4 @@
-//! A node's `/metrics`: sums of counters.
+//! Fetches a node's `/metrics` page, and reads values from it.
 
 use crate::http::Endpoint;
 use anyhow::Context;
@@ -10,22 +10,22 @@ use tokio::{
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The page as it was answered.
+/// The unparsed response of a node's `/metrics` endpoint.
 #[derive(Debug)]
 pub(crate) struct Metrics {
     text: String,
 }
 
-/// Asks a node for its metrics.
+/// Fetches a node's Prometheus metrics.
 pub(crate) async fn read(endpoint: &Endpoint) -> anyhow::Result<Metrics> {
-    let ask = async {
+    let request = async {
         let mut stream = TcpStream::connect(endpoint.address()).await?;
         stream.write_all(b"GET /metrics HTTP/1.0\r\nHost: localhost\r\n\r\n").await?;
         let mut text = String::new();
         stream.read_to_string(&mut text).await?;
         anyhow::Ok(Metrics { text })
     };
-    tokio::time::timeout(TIMEOUT, ask)
+    tokio::time::timeout(TIMEOUT, request)
         .await
         .context("the metrics request timed out")
         .flatten()
@@ -38,12 +38,13 @@ impl Metrics {
         &self.text
     }
 
-    /// The value of a series, named with its labels; 0 if it does not exist.
+    /// Returns the integer value of a series, or 0 if it does not exist. `series` includes the
+    /// labels.
     pub(crate) fn value(&self, series: &str) -> u64 {
         self.real(series) as u64
     }
 
-    /// Returns [`Self::value`] with its fraction.
+    /// Returns the floating-point value of a series, or 0 if it does not exist.
     pub(crate) fn real(&self, series: &str) -> f64 {
         let value = |line: &str| line.strip_prefix(series)?.strip_prefix(' ')?.parse::<f64>().ok();
         self.text.lines().find_map(value).unwrap_or_default()
@@ -59,12 +60,12 @@ impl Metrics {
         self.text.lines().filter_map(entry).collect()
     }
 
-    /// The sum over all labels.
+    /// Returns the sum of a metric over all of its label values.
     pub(crate) fn sum(&self, name: &str) -> u64 {
         let value = |line: &str| {
             let (series, value) = line.rsplit_once(' ')?;
-            let this = series == name || series.split_once('{').is_some_and(|(n, _)| n == name);
-            this.then(|| value.parse::<f64>().ok())?
+            let is_match = series == name || series.split_once('{').is_some_and(|(n, _)| n == name);
+            is_match.then(|| value.parse::<f64>().ok())?
         };
         self.text.lines().filter_map(value).sum::<f64>() as u64
     }

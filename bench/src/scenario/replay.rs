@@ -1,4 +1,4 @@
-//! A stopped node's chain once more, serially, from its genesis on a state of its own.
+//! Verifies a stopped node's chain by re-executing it serially from genesis on a separate state.
 
 use anyhow::{Context, ensure};
 use blockraft_execution::execute_block;

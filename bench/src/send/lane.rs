@@ -1,4 +1,5 @@
-//! One connection's share of the load: whole senders, nonces in order, one request in flight.
+//! Sends one connection's share of a load. All transactions of a sender use the same connection, in
+//! nonce order, with one request in flight.
 
 use crate::{
     http::{Connection, Endpoint},
@@ -15,37 +16,38 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Pause before a refused transaction is sent again.
+/// Delay before a refused transaction is sent again.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
-/// Time after a failover at which a lane tries its own endpoint again.
+/// Time after a failover at which a worker tries its preferred endpoint again.
 const FAILBACK_AFTER: Duration = Duration::from_secs(3);
 
-/// A load that several lanes share.
+/// The transactions, endpoints and schedule of a load, shared by all connection workers.
 #[derive(Debug)]
 pub(crate) struct Load {
     /// The transactions to send, in file order.
     pub(crate) txs: Vec<SignedTx>,
     /// The endpoints to send to.
     pub(crate) endpoints: Vec<Endpoint>,
-    /// Transactions in one request, at most.
+    /// Maximum number of transactions per request.
     pub(crate) batch: usize,
-    /// Offered rate; without it each lane sends as fast as it is answered.
+    /// Offered rate in transactions per second. Without it, each worker sends as soon as it has a
+    /// response.
     pub(crate) tps: Option<f64>,
     /// The instant that all times in the results are relative to.
     pub(crate) start: Instant,
-    /// When lanes give up.
+    /// The time at which the workers stop sending and retrying.
     pub(crate) deadline: Instant,
     /// Set to end the load before its last transaction.
     pub(crate) stop: AtomicBool,
 }
 
 impl Load {
-    /// Microseconds since the start.
+    /// Returns the microseconds since the load started.
     pub(crate) fn now_us(&self) -> u64 {
         self.start.elapsed().as_micros() as u64
     }
 
-    /// When a transaction is to be sent.
+    /// Returns the time after the load's start at which a transaction is due to be sent.
     fn due(&self, index: usize) -> Duration {
         self.tps.map_or(Duration::ZERO, |tps| Duration::from_secs_f64(index as f64 / tps))
     }
@@ -55,52 +57,54 @@ impl Load {
     }
 }
 
-/// Splits a load: whole senders go round the lanes in the order of their first line.
-pub(crate) fn split(txs: &[SignedTx], lane_count: usize) -> Vec<Vec<usize>> {
-    let mut lanes = vec![Vec::new(); lane_count];
-    let mut lane_of = std::collections::BTreeMap::new();
+/// Returns the transaction indices of each connection. Senders are assigned round-robin in the
+/// order of their first transaction.
+pub(crate) fn split(txs: &[SignedTx], connection_count: usize) -> Vec<Vec<usize>> {
+    let mut queues = vec![Vec::new(); connection_count];
+    let mut connection_by_sender = std::collections::BTreeMap::new();
     for (index, tx) in txs.iter().enumerate() {
-        let next = lane_of.len() % lane_count;
-        lanes[*lane_of.entry(tx.from).or_insert(next)].push(index);
+        let next_connection = connection_by_sender.len() % connection_count;
+        queues[*connection_by_sender.entry(tx.from).or_insert(next_connection)].push(index);
     }
-    lanes
+    queues
 }
 
-/// The node's answer to a transaction.
+/// The final outcome of submitting a transaction to a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     /// The node returned the transaction's hash.
     Acked,
-    /// Sent more than once, and the node knows it already or has included it: it got there, but
-    /// this lane never saw the acknowledgement.
+    /// On a retry, the node already had or had included the transaction. An earlier attempt
+    /// arrived, but its acknowledgement was lost.
     Known,
     /// The node rejected the transaction permanently.
     Rejected(String),
-    /// No verdict before the load ended.
+    /// The load ended before a final response arrived.
     Unanswered,
 }
 
-/// A transaction's way to its verdict.
+/// The timing and outcome of one transaction's submission.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SentTransaction {
     /// The transaction's index in [`Load::txs`].
     pub(crate) index: usize,
-    /// When it was first sent, or when it was due if the load has a rate, microseconds.
+    /// Time of the first attempt, or the scheduled time if the load has a rate, in microseconds
+    /// since the load's start.
     pub(crate) from_us: u64,
-    /// When the verdict came, microseconds.
+    /// Time of the final outcome, in microseconds since the load's start.
     pub(crate) until_us: u64,
-    /// The verdict on the transaction.
+    /// The final outcome of the submission.
     pub(crate) verdict: Verdict,
 }
 
-/// The figures of one sender.
+/// The submitted transactions and request counts of one or more connection workers.
 #[derive(Debug, Default)]
 pub(crate) struct SenderReport {
     /// A record for each transaction that was sent at least once.
     pub(crate) sent: Vec<SentTransaction>,
-    /// Requests made.
+    /// Number of HTTP requests that were sent.
     pub(crate) requests: u64,
-    /// Requests repeated: no leader, a full pool, a lost connection.
+    /// Number of retries, caused by a missing leader, a full pool or a lost connection.
     pub(crate) retries: u64,
 }
 
@@ -117,22 +121,23 @@ pub(crate) struct Sender {
     report: SenderReport,
 }
 
-/// The next step for a transaction after an answer.
+/// Whether a response settles a transaction's outcome, or the transaction must be sent again.
 enum NextStep {
     Done(Verdict),
     Again,
 }
 
 impl Sender {
-    /// A lane that prefers the endpoint `home`.
-    pub(crate) fn new(load: Arc<Load>, queue: Vec<usize>, home: usize) -> Self {
-        let home = home % load.endpoints.len();
+    /// Creates a worker for the transactions in `queue`. `preferred_endpoint` is an index, taken
+    /// modulo the number of endpoints.
+    pub(crate) fn new(load: Arc<Load>, queue: Vec<usize>, preferred_endpoint: usize) -> Self {
+        let preferred_endpoint = preferred_endpoint % load.endpoints.len();
         Self {
             left_home: load.start,
             load,
             queue,
-            home,
-            endpoint: home,
+            home: preferred_endpoint,
+            endpoint: preferred_endpoint,
             connection: None,
             body: Vec::new(),
             report: SenderReport::default(),
@@ -157,39 +162,40 @@ impl Sender {
         self.report
     }
 
-    /// Sends some transactions until each has a verdict.
+    /// Sends some transactions until each has a final outcome.
     async fn send(&mut self, indices: &[usize]) {
         let first_us = self.load.now_us();
         let mut pending = indices.to_vec();
-        let mut repeated = false;
+        let mut is_retry = false;
         loop {
             self.go_home_when_due();
-            let again = match self.attempt(&pending, repeated).await {
-                Ok(nexts) => self.settle(&pending, nexts, first_us),
+            let to_retry = match self.attempt(&pending, is_retry).await {
+                Ok(decisions) => self.settle(&pending, decisions, first_us),
                 Err(_) => {
                     self.connection = None;
                     pending
                 }
             };
-            if again.is_empty() {
+            if to_retry.is_empty() {
                 return;
             }
-            pending = again;
+            pending = to_retry;
             if self.load.is_over() {
-                let nexts = pending.iter().map(|_| NextStep::Done(Verdict::Unanswered)).collect();
-                self.settle(&pending, nexts, first_us);
+                let decisions =
+                    pending.iter().map(|_| NextStep::Done(Verdict::Unanswered)).collect();
+                self.settle(&pending, decisions, first_us);
                 return;
             }
-            repeated = true;
+            is_retry = true;
             self.report.retries += 1;
             self.try_elsewhere();
             tokio::time::sleep(RETRY_PAUSE).await;
         }
     }
 
-    /// Sends one request. An error means that there was no answer; whether the request arrived is
+    /// Sends one request. An error means that there was no response; whether the request arrived is
     /// then unknown.
-    async fn attempt(&mut self, pending: &[usize], repeated: bool) -> io::Result<Vec<NextStep>> {
+    async fn attempt(&mut self, pending: &[usize], is_retry: bool) -> io::Result<Vec<NextStep>> {
         let Self { load, connection, body, .. } = self;
         encode(&load.txs, pending, body);
         let connection = match connection {
@@ -197,23 +203,23 @@ impl Sender {
             None => connection.insert(Connection::open(&load.endpoints[self.endpoint]).await?),
         };
         self.report.requests += 1;
-        let answered = tokio::time::timeout(REQUEST_TIMEOUT, connection.post(body)).await;
-        let answer = answered.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
+        let result = tokio::time::timeout(REQUEST_TIMEOUT, connection.post(body)).await;
+        let response = result.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
         let expected: Vec<_> = pending.iter().map(|index| load.txs[*index].hash).collect();
-        let nexts = read_verdicts(answer, &expected, repeated)?;
+        let decisions = read_verdicts(response, &expected, is_retry)?;
         if connection.is_closing() {
             self.connection = None;
         }
-        Ok(nexts)
+        Ok(decisions)
     }
 
-    /// Records the transactions that have a final verdict and returns the indexes of the others.
-    fn settle(&mut self, pending: &[usize], nexts: Vec<NextStep>, first_us: u64) -> Vec<usize> {
+    /// Records the transactions that have a final outcome and returns the indexes of the others.
+    fn settle(&mut self, pending: &[usize], decisions: Vec<NextStep>, first_us: u64) -> Vec<usize> {
         let until_us = self.load.now_us();
-        let mut again = Vec::new();
-        for (index, next) in pending.iter().copied().zip(nexts) {
-            match next {
-                NextStep::Again => again.push(index),
+        let mut to_retry = Vec::new();
+        for (index, decision) in pending.iter().copied().zip(decisions) {
+            match decision {
+                NextStep::Again => to_retry.push(index),
                 NextStep::Done(verdict) => {
                     let from_us = match self.load.tps {
                         Some(_) => self.load.due(index).as_micros() as u64,
@@ -223,7 +229,7 @@ impl Sender {
                 }
             }
         }
-        again
+        to_retry
     }
 
     fn try_elsewhere(&mut self) {
@@ -267,16 +273,16 @@ fn encode(txs: &[SignedTx], pending: &[usize], body: &mut Vec<u8>) {
     }
 }
 
-/// Returns the next step for each expected hash. A response that matches no call, or that applies
-/// to the whole request, counts as no response.
-fn read_verdicts(body: &[u8], expected: &[B256], repeated: bool) -> io::Result<Vec<NextStep>> {
-    let mut nexts: Vec<NextStep> = expected.iter().map(|_| NextStep::Again).collect();
-    for answer in parse_answers(body)? {
-        let Some(id) = answer.id.map(|id| id as usize).filter(|id| *id < expected.len()) else {
+/// Decides for each expected hash whether the transaction is done or must be retried. A response
+/// that matches no call, or that applies to the whole request, counts as no response.
+fn read_verdicts(body: &[u8], expected: &[B256], is_retry: bool) -> io::Result<Vec<NextStep>> {
+    let mut decisions: Vec<NextStep> = expected.iter().map(|_| NextStep::Again).collect();
+    for response in parse_answers(body)? {
+        let Some(id) = response.id.map(|id| id as usize).filter(|id| *id < expected.len()) else {
             continue;
         };
-        nexts[id] = match (answer.error, answer.result) {
-            (Some(error), _) => judge(&error, repeated),
+        decisions[id] = match (response.error, response.result) {
+            (Some(error), _) => judge(&error, is_retry),
             (None, Some(result)) => {
                 let hash: Option<B256> = serde_json::from_str(result.get())?;
                 if hash == Some(expected[id]) {
@@ -288,13 +294,13 @@ fn read_verdicts(body: &[u8], expected: &[B256], repeated: bool) -> io::Result<V
             (None, None) => NextStep::Done(Verdict::Rejected("answered with null".into())),
         };
     }
-    Ok(nexts)
+    Ok(decisions)
 }
 
-fn judge(error: &RpcError, repeated: bool) -> NextStep {
+fn judge(error: &RpcError, is_retry: bool) -> NextStep {
     match error.kind() {
         ErrorKind::Transient => NextStep::Again,
-        ErrorKind::Duplicate if repeated => NextStep::Done(Verdict::Known),
+        ErrorKind::Duplicate if is_retry => NextStep::Done(Verdict::Known),
         _ => NextStep::Done(Verdict::Rejected(error.to_string())),
     }
 }
@@ -337,16 +343,16 @@ mod tests {
     #[test]
     fn load_generator_classifies_send_responses_as_accepted_known_rejected_or_retryable() {
         let hash = B256::with_last_byte(7);
-        let answer = |member: &str| format!(r#"{{"jsonrpc":"2.0","id":0,{member}}}"#);
+        let response = |member: &str| format!(r#"{{"jsonrpc":"2.0","id":0,{member}}}"#);
         let error = |code: i64, message: &str| {
-            answer(&format!(r#""error":{{"code":{code},"message":"{message}"}}"#))
+            response(&format!(r#""error":{{"code":{code},"message":"{message}"}}"#))
         };
-        let acked = answer(&format!(r#""result":"{hash}""#));
+        let acked = response(&format!(r#""result":"{hash}""#));
         let rejected = |text: &str| Some(Verdict::Rejected(text.to_owned()));
-        for (body, repeated, expected) in [
+        for (body, is_retry, expected) in [
             (acked.clone(), false, Some(Verdict::Acked)),
             (format!("[{acked}]"), true, Some(Verdict::Acked)),
-            (answer(r#""result":null"#), false, rejected("answered with null")),
+            (response(r#""result":null"#), false, rejected("answered with null")),
             (error(-32002, "no leader"), false, None),
             (error(-32000, "txpool is full"), false, None),
             (error(-32000, "already known"), true, Some(Verdict::Known)),
@@ -355,8 +361,8 @@ mod tests {
             (error(-32000, "invalid sender"), true, rejected("error -32000: invalid sender")),
             ("[]".to_owned(), false, None),
         ] {
-            let nexts = read_verdicts(body.as_bytes(), &[hash], repeated).unwrap();
-            let found = nexts.into_iter().map(|next| match next {
+            let decisions = read_verdicts(body.as_bytes(), &[hash], is_retry).unwrap();
+            let found = decisions.into_iter().map(|decision| match decision {
                 NextStep::Done(verdict) => Some(verdict),
                 NextStep::Again => None,
             });
@@ -364,27 +370,27 @@ mod tests {
         }
     }
 
-    /// Starts a mock node that responds to each request with the next of `answers` and then stops
+    /// Starts a mock node that responds to each request with the next of `responses` and then stops
     /// listening. Returns its endpoint and a future of the request bodies.
     async fn node(
-        answers: Vec<String>,
+        responses: Vec<String>,
     ) -> (Endpoint, impl Future<Output = Vec<serde_json::Value>>) {
         use tokio::io::{AsyncReadExt, AsyncWriteExt};
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = Endpoint::local(listener.local_addr().unwrap().port());
         let serve = async move {
             let mut requests = Vec::new();
-            let mut answers = answers.into_iter();
-            for answer in answers.by_ref() {
+            let mut responses = responses.into_iter();
+            for response in responses.by_ref() {
                 let (mut stream, _) = listener.accept().await.unwrap();
                 let mut request = vec![0; 4096];
                 let len = stream.read(&mut request).await.unwrap();
                 let text = String::from_utf8(request[..len].to_vec()).unwrap();
                 let body = text.split_once("\r\n\r\n").unwrap().1;
                 requests.push(serde_json::from_str(body).unwrap());
-                let len = answer.len();
+                let len = response.len();
                 let head = format!("HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {len}");
-                stream.write_all(format!("{head}\r\n\r\n{answer}").as_bytes()).await.unwrap();
+                stream.write_all(format!("{head}\r\n\r\n{response}").as_bytes()).await.unwrap();
             }
             requests
         };
@@ -394,11 +400,12 @@ mod tests {
     #[tokio::test]
     async fn rejected_transaction_is_retried_on_another_node_and_counted_once() {
         let txs = vec![tx(1, 0), tx(1, 1)];
-        let answer = |id: u64, member: String| format!(r#"{{"jsonrpc":"2.0","id":{id},{member}}}"#);
-        let acked = |id, tx: &SignedTx| answer(id, format!(r#""result":"{}""#, tx.hash));
+        let response =
+            |id: u64, member: String| format!(r#"{{"jsonrpc":"2.0","id":{id},{member}}}"#);
+        let acked = |id, tx: &SignedTx| response(id, format!(r#""result":"{}""#, tx.hash));
         let no_leader = r#""error":{"code":-32002,"message":"no leader"}"#.to_owned();
-        // The first node takes one of the two; the second is asked for the other alone.
-        let batch = format!("[{},{}]", answer(1, no_leader), acked(0, &txs[0]));
+        // The first node accepts one transaction; only the other is sent to the second node.
+        let batch = format!("[{},{}]", response(1, no_leader), acked(0, &txs[0]));
         let (first, serve_first) = node(vec![batch]).await;
         let (second, serve_second) = node(vec![acked(0, &txs[1])]).await;
         let start = Instant::now();
@@ -411,8 +418,8 @@ mod tests {
             deadline: start + Duration::from_secs(30),
             stop: AtomicBool::new(false),
         });
-        let lane = Sender::new(load, vec![0, 1], 0).run();
-        let (report, first, second) = tokio::join!(lane, serve_first, serve_second);
+        let worker = Sender::new(load, vec![0, 1], 0).run();
+        let (report, first, second) = tokio::join!(worker, serve_first, serve_second);
         let verdicts: Vec<_> = report.sent.iter().map(|s| (s.index, s.verdict.clone())).collect();
         assert_eq!(verdicts, [(0, Verdict::Acked), (1, Verdict::Acked)]);
         assert_eq!((report.requests, report.retries), (2, 1));

@@ -4,11 +4,11 @@ use hdrhistogram::Histogram;
 use serde::Serialize;
 use std::fmt;
 
-/// Percentiles of a duration, milliseconds.
+/// Latency percentiles, in milliseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Latency {
-    /// Median.
+    /// Median latency.
     pub(crate) p50_ms: f64,
     /// 90th percentile.
     pub(crate) p90_ms: f64,
@@ -16,12 +16,12 @@ pub(crate) struct Latency {
     pub(crate) p99_ms: f64,
     /// 99.9th percentile.
     pub(crate) p999_ms: f64,
-    /// The longest.
+    /// Maximum latency.
     pub(crate) max_ms: f64,
 }
 
 impl Latency {
-    /// Percentiles of microseconds, to three digits.
+    /// Computes the percentiles of durations in microseconds, to three significant digits.
     pub(crate) fn of(durations_us: impl IntoIterator<Item = u64>) -> Self {
         let mut histogram = Histogram::<u64>::new(3).expect("three digits are allowed");
         for duration_us in durations_us {
@@ -48,90 +48,92 @@ impl fmt::Display for Latency {
     }
 }
 
-/// The blocks of a run.
+/// Statistics of the non-empty blocks that were produced during a load.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Blocks {
     /// Number of the first block with a transaction.
     pub(crate) first: u64,
-    /// Number of the last one.
+    /// Number of the last block with a transaction.
     pub(crate) last: u64,
-    /// Blocks that hold a transaction.
+    /// Number of non-empty blocks.
     pub(crate) count: usize,
-    /// Transactions in the fullest block.
+    /// Maximum number of transactions per block.
     pub(crate) tx_max: u64,
-    /// Median of the transactions in a block.
+    /// Median number of transactions per block.
     pub(crate) tx_p50: u64,
     /// Time between consecutive blocks, at the resolution of the polling interval.
     pub(crate) interval: Latency,
-    /// Gas that all transactions took.
+    /// Total gas used by all transactions.
     pub(crate) gas_total: u64,
 }
 
-/// CPU that one process used during the run.
+/// CPU time that one process used during the run.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Cpu {
-    /// The process.
+    /// Process id.
     pub(crate) pid: u32,
-    /// User and system time of all its threads, milliseconds.
+    /// User and system time of all its threads, in milliseconds.
     pub(crate) ms: u64,
     /// CPU time per included transaction, in milliseconds.
     pub(crate) ms_per_tx: f64,
 }
 
-/// A run of `send`.
+/// The result of sending a workload: transaction outcomes, throughput, latency and CPU time.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Report {
     /// The client version that the node reports.
     pub(crate) client: String,
-    /// Transactions in the file, setup not counted.
+    /// Number of transactions in the workload, excluding setup transactions.
     pub(crate) count: usize,
-    /// Acknowledged with their hash.
+    /// Number of transactions that were acknowledged with their hash.
     pub(crate) acked: usize,
-    /// Repeated, then found to be known already.
+    /// Number of transactions that the node already knew when they were retried.
     pub(crate) known: usize,
     /// Number of transactions that were rejected permanently.
     pub(crate) rejected: usize,
     /// Number of transactions without a response at the timeout.
     pub(crate) unanswered: usize,
-    /// Receipts with status 1.
+    /// Number of receipts with status 1.
     pub(crate) succeeded: u64,
-    /// Receipts with status 0.
+    /// Number of receipts with status 0.
     pub(crate) failed: usize,
-    /// Acknowledged and without a receipt.
+    /// Number of acknowledged transactions without a receipt.
     pub(crate) lost: usize,
     /// Number of transactions with more than one receipt.
     pub(crate) duplicated: usize,
-    /// The first refusals, for a reader.
+    /// Error messages of the first few refused transactions.
     pub(crate) refusals: Vec<String>,
-    /// From the first send to the last acknowledgement, seconds.
+    /// Seconds from the first send to the last acknowledgement.
     pub(crate) submit_s: f64,
-    /// From the first send to when the last block was seen, seconds.
+    /// Seconds from the first send until the last block was seen.
     pub(crate) include_s: f64,
-    /// Acknowledged transactions a second.
+    /// Acknowledged transactions per second.
     pub(crate) submitted_per_s: f64,
-    /// Included transactions a second, from the first send to the last block.
+    /// Included transactions per second, from the first send to the last block.
     pub(crate) included_per_s: f64,
-    /// Send (or due time, with a rate) to acknowledgement.
+    /// Latency from sending a transaction (or its scheduled time, with a rate) to its
+    /// acknowledgement.
     pub(crate) ack: Latency,
-    /// Send (or due time) to when the block was seen; as coarse as the poll.
+    /// Latency from sending a transaction (or its scheduled time) until its block was seen, at the
+    /// resolution of the polling interval.
     pub(crate) inclusion: Latency,
-    /// The blocks.
+    /// Statistics of the produced blocks.
     pub(crate) blocks: Blocks,
-    /// HTTP requests that carried transactions.
+    /// Number of HTTP requests that carried transactions.
     pub(crate) requests: u64,
-    /// Requests repeated.
+    /// Number of requests that were retried.
     pub(crate) retries: u64,
-    /// The processes under test.
+    /// CPU usage of each process under test.
     pub(crate) cpu: Vec<Cpu>,
     /// CPU usage of the load generator itself.
     pub(crate) own_cpu: Option<Cpu>,
 }
 
 impl Report {
-    /// Every transaction of the file was accepted and succeeded, once.
+    /// Returns whether every transaction of the workload was accepted and succeeded exactly once.
     pub(crate) fn is_clean(&self) -> bool {
         self.rejected + self.unanswered + self.failed + self.lost + self.duplicated == 0
             && self.succeeded == self.count as u64

@@ -1,4 +1,4 @@
-//! Watches blocks appear while the load runs, and afterwards reads what they hold.
+//! Polls for new blocks while a load runs, and afterwards fetches their receipts.
 
 use crate::{
     http::Endpoint,
@@ -15,22 +15,22 @@ use std::{
 };
 use tokio::sync::watch;
 
-/// Heights asked for in one request.
+/// Maximum number of blocks that one batch request queries.
 const HEIGHTS_PER_REQUEST: usize = 200;
 /// Approximate number of receipts to fetch per request, which is about five megabytes.
 const RECEIPTS_PER_REQUEST: u64 = 5_000;
 
-/// Receipts asked for in one request when only some are read.
+/// Number of receipts per request when only a sample is fetched.
 const SAMPLES_PER_REQUEST: usize = 20;
 
-/// A block as it became visible.
+/// A new block, and the time at which polling first saw it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SeenBlock {
     /// The block number.
     pub(crate) number: u64,
-    /// Transactions in it.
+    /// Number of transactions in the block.
     pub(crate) tx_count: u64,
-    /// When it was seen, microseconds since the load's start.
+    /// Time at which the block was first seen, in microseconds since the load's start.
     pub(crate) seen_us: u64,
 }
 
@@ -42,22 +42,22 @@ pub(crate) struct AnyNode {
 }
 
 impl AnyNode {
-    /// Callers of these nodes.
+    /// Creates a client that starts with the first of these endpoints.
     pub(crate) fn new(endpoints: &[Endpoint]) -> Self {
         Self { clients: endpoints.iter().cloned().map(Client::new).collect(), current: 0 }
     }
 
-    /// The caller in use.
+    /// Returns the client of the node that is currently in use.
     pub(crate) fn client(&mut self) -> &mut Client {
         &mut self.clients[self.current]
     }
 
-    /// Uses the next node from now on.
+    /// Switches to the next node.
     pub(crate) fn rotate(&mut self) {
         self.current = (self.current + 1) % self.clients.len();
     }
 
-    /// Height of the last block.
+    /// Returns the number of the latest block.
     pub(crate) async fn head(&mut self) -> anyhow::Result<u64> {
         Ok(self.client().call::<U64>("eth_blockNumber", json!([])).await?.to())
     }
@@ -75,7 +75,7 @@ impl AnyNode {
 pub(crate) async fn watch_blocks(
     load: Arc<Load>,
     after: u64,
-    poll: Duration,
+    poll_interval: Duration,
     expected: watch::Receiver<Option<u64>>,
 ) -> Vec<SeenBlock> {
     let mut node = AnyNode::new(&load.endpoints);
@@ -97,7 +97,7 @@ pub(crate) async fn watch_blocks(
         if expected.borrow().is_some_and(|expected| total >= expected) {
             break;
         }
-        tokio::time::sleep(poll).await;
+        tokio::time::sleep(poll_interval).await;
     }
     seen
 }
@@ -108,20 +108,20 @@ async fn new_blocks(node: &mut AnyNode, head: u64) -> anyhow::Result<Vec<u64>> {
     node.tx_counts(&heights).await
 }
 
-/// The needed fields of a receipt.
+/// The fields of a JSON-RPC receipt that the load generator needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Receipt {
     transaction_hash: B256,
-    /// Height of its block.
+    /// Number of the block that includes the transaction.
     pub(crate) block_number: U64,
-    /// 1 for success.
+    /// Execution status: 1 for success, 0 for failure.
     pub(crate) status: U64,
-    /// Gas that the transaction took.
+    /// Gas used by the transaction.
     pub(crate) gas_used: U64,
 }
 
-/// The transactions and gas of a block.
+/// The number, gas used and transaction hashes from an `eth_getBlockByNumber` response.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Contents {
@@ -130,12 +130,12 @@ struct Contents {
     transactions: Vec<B256>,
 }
 
-/// Receipts of every transaction in some blocks.
+/// The receipts of all transactions in a range of blocks.
 #[derive(Debug, Default)]
 pub(crate) struct Receipts {
     /// Receipts by transaction hash. For a duplicated hash, the first receipt is kept.
     pub(crate) by_hash: B256Map<Receipt>,
-    /// Hashes that have more than one.
+    /// Hashes of the transactions that have more than one receipt.
     pub(crate) duplicates: Vec<B256>,
 }
 
@@ -167,7 +167,8 @@ impl Receipts {
     /// `sample` evenly spaced ones. The others are assumed to match the sample, so a failed
     /// transaction in the sample is an error.
     ///
-    /// anvil needs time in the square of a block's transactions for its receipts.
+    /// Sampling exists because anvil's time for a block's receipts is quadratic in the number of
+    /// transactions.
     pub(crate) async fn read_some(
         node: &mut AnyNode,
         from: u64,
@@ -225,30 +226,31 @@ impl Receipts {
 
     /// Counts the transactions that succeeded, and lists those that failed or have no receipt.
     pub(crate) fn check<'a>(&self, hashes: impl IntoIterator<Item = &'a B256>) -> ReceiptSummary {
-        let mut confirmed = ReceiptSummary::default();
+        let mut summary = ReceiptSummary::default();
         for hash in hashes {
             match self.by_hash.get(hash) {
-                None => confirmed.lost.push(*hash),
-                Some(receipt) if receipt.status == U64::ONE => confirmed.succeeded += 1,
-                Some(_) => confirmed.failed.push(*hash),
+                None => summary.lost.push(*hash),
+                Some(receipt) if receipt.status == U64::ONE => summary.succeeded += 1,
+                Some(_) => summary.failed.push(*hash),
             }
         }
-        confirmed
+        summary
     }
 }
 
 /// The results of the sent transactions, from their receipts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ReceiptSummary {
-    /// Receipts with status 1.
+    /// Number of receipts with status 1.
     pub(crate) succeeded: u64,
-    /// Receipts with status 0.
+    /// Hashes of the transactions whose receipt has status 0.
     pub(crate) failed: Vec<B256>,
     /// The transactions that have no receipt.
     pub(crate) lost: Vec<B256>,
 }
 
-/// Microseconds from sending to seeing the block, for each transaction that has a receipt.
+/// Returns the microseconds from sending to seeing the block, for each transaction that has a
+/// receipt.
 pub(crate) fn inclusion_latencies(
     load: &Load,
     sent: &[SentTransaction],
@@ -256,8 +258,8 @@ pub(crate) fn inclusion_latencies(
     seen: &[SeenBlock],
 ) -> Vec<u64> {
     let seen_us = |number: u64| {
-        let place = seen.binary_search_by_key(&number, |block| block.number).ok()?;
-        Some(seen[place].seen_us)
+        let index = seen.binary_search_by_key(&number, |block| block.number).ok()?;
+        Some(seen[index].seen_us)
     };
     let latency = |sent: &SentTransaction| {
         let receipt = receipts.by_hash.get(&load.txs[sent.index].hash)?;

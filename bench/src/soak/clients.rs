@@ -12,25 +12,26 @@ use serde::{Deserialize, de::IgnoredAny};
 use serde_json::json;
 use std::{convert::Infallible, time::Duration};
 
-/// Pause between two looks at filters.
+/// Interval between two polls of the filters.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Pause between two readings.
+/// Interval between two rounds of read calls.
 const READ_INTERVAL: Duration = Duration::from_millis(100);
-/// Readings after which a client leaves its filters behind and installs new ones, as clients do
-/// that crash.
+/// Number of polls after which a client abandons its filters and installs new ones, as a crashed
+/// client would.
 const POLLS_PER_FILTER: u32 = 60;
-/// Notifications that a subscription buffers. The logs of a large block arrive at once.
+/// Maximum number of notifications that a subscription buffers. The logs of a large block arrive at
+/// once.
 const NOTIFICATION_COUNT_MAX: usize = 100_000;
-/// The account with all the ether, as an example of a balance.
+/// A funded development account, which the read calls query.
 const ACCOUNT: &str = "0xf39Fd6e51aad88F6F4ce6aB8827279cffFb92266";
 
-/// The part of a header that is looked at.
+/// The block number from a `newHeads` notification.
 #[derive(Debug, Deserialize)]
 struct Head {
     number: U64,
 }
 
-/// Follows blocks, logs and pending transactions over WebSocket; no block may be missing.
+/// Subscribes to blocks, logs and pending transactions over WebSocket. Fails if a block is skipped.
 pub(super) async fn subscribe(endpoint: Endpoint) -> anyhow::Result<Infallible> {
     let (host, port) = endpoint.address();
     let client = WsClientBuilder::default()
@@ -43,7 +44,7 @@ pub(super) async fn subscribe(endpoint: Endpoint) -> anyhow::Result<Infallible> 
         .subscribe("eth_subscribe", rpc_params!["logs", json!({})], "eth_unsubscribe")
         .await?;
     let params = rpc_params!["newPendingTransactions"];
-    let mut arrivals: Subscription<B256> =
+    let mut pending_txs: Subscription<B256> =
         client.subscribe("eth_subscribe", params, "eth_unsubscribe").await?;
     let mut last = None;
     loop {
@@ -57,19 +58,19 @@ pub(super) async fn subscribe(endpoint: Endpoint) -> anyhow::Result<Infallible> 
                 last = Some(number);
             }
             log = logs.next() => drop(log.context("the subscription to logs ended; lower --tps if this program cannot keep up")??),
-            hash = arrivals.next() => drop(hash.context("the subscription to newPendingTransactions ended; lower --tps if this program cannot keep up")??),
+            hash = pending_txs.next() => drop(hash.context("the subscription to newPendingTransactions ended; lower --tps if this program cannot keep up")??),
         }
     }
 }
 
-/// Polls a filter of each kind; no block may be missing.
+/// Polls a block, a log and a pending transaction filter. Fails if the block filter misses a block.
 pub(super) async fn poll_filters(endpoint: Endpoint) -> anyhow::Result<Infallible> {
     let mut client = Client::new(endpoint);
     loop {
         let before: U64 = client.call("eth_blockNumber", json!([])).await?;
         let blocks: U128 = client.call("eth_newBlockFilter", json!([])).await?;
         let logs: U128 = client.call("eth_newFilter", json!([{}])).await?;
-        let arrivals: U128 = client.call("eth_newPendingTransactionFilter", json!([])).await?;
+        let pending_txs: U128 = client.call("eth_newPendingTransactionFilter", json!([])).await?;
         let after: U64 = client.call("eth_blockNumber", json!([])).await?;
         let mut seen = 0;
         for _ in 0..POLLS_PER_FILTER {
@@ -77,15 +78,15 @@ pub(super) async fn poll_filters(endpoint: Endpoint) -> anyhow::Result<Infallibl
             let new: Vec<B256> = client.call("eth_getFilterChanges", json!([blocks])).await?;
             seen += new.len() as u64;
             let _: Vec<IgnoredAny> = client.call("eth_getFilterChanges", json!([logs])).await?;
-            let _: Vec<B256> = client.call("eth_getFilterChanges", json!([arrivals])).await?;
+            let _: Vec<B256> = client.call("eth_getFilterChanges", json!([pending_txs])).await?;
         }
         let head: U64 = client.call("eth_blockNumber", json!([])).await?;
         let last: Vec<B256> = client.call("eth_getFilterChanges", json!([blocks])).await?;
         seen += last.len() as u64;
-        let least = (head - after).to::<u64>();
+        let expected_min = (head - after).to::<u64>();
         ensure!(
-            seen >= least,
-            "a block filter reported {seen} blocks, but at least {least} were produced since block {before}"
+            seen >= expected_min,
+            "a block filter reported {seen} blocks, but at least {expected_min} were produced since block {before}"
         );
     }
 }

@@ -51,7 +51,8 @@ impl ResourceUse {
 }
 
 impl Sample {
-    /// `members` has the process id and the cache bytes of each member.
+    /// Reads the members' current resource usage. `members` has the process id and the cache bytes
+    /// of each member.
     pub(super) fn take(time: Duration, members: &[(u32, u64)], dir: &Path) -> anyhow::Result<Self> {
         let members = members
             .iter()
@@ -93,7 +94,8 @@ impl fmt::Display for Sample {
     }
 }
 
-/// How much one member grew in the second half of the run, by the line that fits its samples best.
+/// The growth of one member's resource usage in the second half of the run, from a least-squares
+/// fit of its samples.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Growth {
@@ -126,10 +128,10 @@ fn rise(points: &[(f64, f64)]) -> f64 {
     let mean = |value: fn(&(f64, f64)) -> f64| points.iter().map(value).sum::<f64>() / count;
     let x = mean(|p| p.0);
     let y = mean(|p| p.1);
-    let spread: f64 = points.iter().map(|p| (p.0 - x).powi(2)).sum();
-    let together: f64 = points.iter().map(|p| (p.0 - x) * (p.1 - y)).sum();
+    let variance: f64 = points.iter().map(|p| (p.0 - x).powi(2)).sum();
+    let covariance: f64 = points.iter().map(|p| (p.0 - x) * (p.1 - y)).sum();
     match points {
-        [first, .., last] if spread > 0.0 => together / spread * (last.0 - first.0),
+        [first, .., last] if variance > 0.0 => covariance / variance * (last.0 - first.0),
         _ => 0.0,
     }
 }
@@ -144,7 +146,7 @@ fn memory_ratio(samples: &[Sample], member: usize) -> f64 {
     memory_after(samples.len()) / memory_after(samples.len() / 5)
 }
 
-/// A whole run.
+/// The result of a soak test: transaction outcomes and the growth of resource usage.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Soak {
@@ -157,7 +159,7 @@ pub(crate) struct Soak {
     growth: Vec<Growth>,
     /// The [`memory_ratio`] of each member.
     memory_ratios: Vec<f64>,
-    /// Disk that came in the second half, bytes.
+    /// Growth of disk usage in the second half of the run, in bytes.
     disk_growth: u64,
     samples: Vec<Sample>,
 }
@@ -211,7 +213,7 @@ mod tests {
     use super::*;
 
     fn samples(memory: impl Fn(u64) -> u64) -> Vec<Sample> {
-        let held = |minute| ResourceUse {
+        let usage = |minute| ResourceUse {
             memory: memory(minute) << 20,
             caches: 0,
             files: 90 + minute % 2,
@@ -219,7 +221,7 @@ mod tests {
         };
         let sample = |minute| Sample {
             seconds: 60.0 * minute as f64,
-            members: vec![held(minute)],
+            members: vec![usage(minute)],
             disk: minute,
         };
         (0..60).map(sample).collect()

@@ -1,4 +1,4 @@
-//! The rows that read a large data directory which is not in the page cache.
+//! The measurements that read a large data directory which is not in the page cache.
 
 use super::{
     Bench,
@@ -24,27 +24,27 @@ use std::{
 /// Code of a contract that adds 1 to [`SLOTS_PER_CALL`] consecutive slots. The first word of the
 /// input names the lowest.
 pub(super) const COUNTER: &str = "0x5f3560c881015b600190038054600101815581811160065700";
-/// Number of such contracts. There are several because a contract's storage lies in one shard.
+/// Number of counter contracts. There are several because a contract's storage lies in one shard.
 pub(super) const COUNTER_COUNT: u64 = 16;
 const SLOTS_PER_CALL: u64 = 200;
 const CALL_GAS: u64 = 4_600_000;
-/// Calls that the fill sends at a time. They use less than half a block, so that the base fee does
-/// not rise.
+/// Number of calls per batch while the chain is prefilled. They use less than half a block, so that
+/// the base fee does not rise.
 const FILL_CALLS: u64 = 100;
-/// Calls of one measurement of cold slots, which fit in one block.
+/// Number of calls in one measurement of cold storage slots. They fit in one block.
 const COLD_CALLS: u64 = 200;
 /// Timeout of a backup, a verification or a scrub.
 const COMMAND_WITHIN: Duration = Duration::from_secs(1_800);
 
-/// A chain whose slots the baseline has written. Each program has its own copy of the data
-/// directory.
+/// A chain that the baseline program has prefilled with storage slots. Each program has its own
+/// copy of the data directory.
 pub(super) struct Filled {
     signers: Vec<PrivateKeySigner>,
     /// Number of calls that write every slot once.
     calls: u64,
-    /// The last block of the fill.
+    /// The head block number after prefilling.
     head: u64,
-    /// Number of calls in each copy, by role.
+    /// Number of calls sent so far to the baseline's copy and to the tested program's copy.
     sent: [u64; 2],
     /// Whether a backup of the program under test has been verified.
     is_verified: bool,
@@ -74,8 +74,8 @@ impl Filled {
 }
 
 impl Bench<'_> {
-    /// Fills a data directory through the baseline and copies it for each program, unless that is
-    /// done.
+    /// Fills a data directory through the baseline and copies it for each program, unless that has
+    /// been done already.
     pub(super) async fn fill(&mut self) -> anyhow::Result<()> {
         if self.filled.is_some() {
             return Ok(());
@@ -128,8 +128,8 @@ impl Bench<'_> {
         Ok(())
     }
 
-    /// Returns the keys a second of a backup from a node that has just started. The first backup of
-    /// the program under test is also verified.
+    /// Returns the backup speed in keys per second, on a node that has just started. The first
+    /// backup of the program under test is also verified.
     pub(super) async fn backup_rate(
         &mut self,
         program: &Program,
@@ -159,7 +159,7 @@ impl Bench<'_> {
         Ok(filled.keys() as f64 / seconds)
     }
 
-    /// Returns the keys a second of a scrub.
+    /// Returns the scrub speed in keys per second.
     pub(super) async fn scrub_rate(
         &mut self,
         program: &Program,
@@ -176,8 +176,8 @@ impl Bench<'_> {
         Ok(keys as f64 / seconds)
     }
 
-    /// Returns the slots a second that calls update on a node that has just started, from the first
-    /// send to the last block.
+    /// Returns the storage slots per second that calls update on a node that has just started, from
+    /// the first send to the last block.
     pub(super) async fn cold_slot_rate(&mut self, program: &Program) -> anyhow::Result<f64> {
         let datadir = self.evicted_datadir(program)?;
         let mut node = self.start_dev(program, &datadir, BLOCK_TIME).await?;

@@ -1,5 +1,5 @@
-//! The rows that send a workload through the load generator, which checks that every transaction is
-//! included.
+//! The measurements that send a workload through the load generator, which checks that every
+//! transaction is included.
 
 use super::{
     Bench,
@@ -18,11 +18,12 @@ use crate::{
 use anyhow::ensure;
 use std::{collections::BTreeMap, path::Path};
 
-/// The counter of the time that a node spends in stages that exclude each other.
+/// Name of the metric that counts the time a node spends in mutually exclusive stages.
 const SERIAL_SECONDS: &str = "blockraft_serial_seconds_total";
-/// Connections, and transactions in a request, of a load in batches.
+/// The connection count and batch size of the loads that are sent in batches.
 pub(super) const IN_BATCHES: Sending = Sending { connections: 8, batch: 100 };
-/// Receipts that are read after a load. The other transactions are looked up in their blocks.
+/// Number of receipts that are fetched after a load. The other transactions are looked up in their
+/// blocks.
 const RECEIPT_SAMPLE: usize = 20;
 
 impl Bench<'_> {
@@ -56,7 +57,8 @@ impl Bench<'_> {
         Ok(compare::cpu(&send(&node, workload.measured, IN_BATCHES).await?) * 1e3)
     }
 
-    /// Returns the transfers a second that are included when one connection sends them one by one.
+    /// Returns the transfers per second that are included when one connection sends them one by
+    /// one.
     pub(super) async fn one_connection_rate(
         &mut self,
         program: &Program,
@@ -74,7 +76,8 @@ impl Bench<'_> {
         Ok(report.included_per_s)
     }
 
-    /// Returns the number of requests in the rows against anvil, whose requests are the cheapest.
+    /// Returns the number of requests in the comparisons with anvil, whose requests are the
+    /// cheapest.
     pub(super) const fn anvil_requests(&self) -> u64 {
         5 * self.args.requests
     }

@@ -39,13 +39,14 @@ pub(super) struct Summary {
     tested: Spread,
     #[serde(skip_serializing_if = "Option::is_none")]
     reference: Option<Spread>,
-    /// The tested program's value over the reference's, taken within each repetition.
+    /// The tested program's value divided by the reference's, taken within each repetition.
     #[serde(skip_serializing_if = "Option::is_none")]
     ratio: Option<Spread>,
     /// The median serial time of each stage, in microseconds.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     stages: BTreeMap<String, f64>,
-    /// The transactions a second at which the serial stages take all of the time.
+    /// The throughput ceiling: the transactions per second at which the serial stages take all of
+    /// the time.
     #[serde(skip_serializing_if = "Option::is_none")]
     ceiling_per_s: Option<f64>,
 }
@@ -73,7 +74,7 @@ impl Summary {
     }
 }
 
-/// The result of a row.
+/// The outcome of one speed measurement: its summary, or the reason why it was skipped or failed.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) enum Outcome {
@@ -84,7 +85,7 @@ pub(super) enum Outcome {
     Failed(String),
 }
 
-/// A row with its result.
+/// A row of the speed report: a measurement's name, unit and outcome.
 #[derive(Debug, Serialize)]
 pub(super) struct Line {
     row: String,
@@ -96,7 +97,7 @@ pub(super) struct Line {
     outcome: Outcome,
 }
 
-/// The results of all selected rows.
+/// The result of the `speed` command, with one row for each selected measurement.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Report {
     rows: Vec<Line>,
@@ -155,9 +156,10 @@ impl fmt::Display for Line {
 }
 
 /// Formats a median with its minimum and maximum.
-fn range(Spread { min, value, max }: &Spread) -> String {
-    let digits = usize::from(*value < 100.0);
-    format!("{value:.digits$} ({min:.digits$}-{max:.digits$})")
+fn range(spread: &Spread) -> String {
+    let Spread { min, value, max } = spread;
+    let decimals = usize::from(*value < 100.0);
+    format!("{value:.decimals$} ({min:.decimals$}-{max:.decimals$})")
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The rows that send one request at a time, with no other traffic.
+//! The measurements that send one request at a time, with no other traffic.
 
 use super::{
     Bench,
@@ -12,7 +12,7 @@ use anyhow::ensure;
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, path::Path, time::Instant};
 
-/// A block time in seconds that no measurement reaches.
+/// A block time in seconds that is so long that no block is produced during a measurement.
 pub(super) const NO_BLOCKS: f64 = 3_600.0;
 /// The account that the test methods change.
 const ACCOUNT: Address = Address::repeat_byte(0x11);
@@ -73,7 +73,7 @@ impl Bench<'_> {
     ) -> anyhow::Result<f64> {
         let mut node = self.start_anvil(program, dir, &[]).await?;
         let pids = node.server_pids()?;
-        // The first write waits for the end of the start, which is not measured.
+        // The first write waits for start-up to finish, which is not measured.
         set_balance(&mut node.client, 0).await?;
         let count = self.anvil_requests();
         let before = cpu_us(&pids)?;
@@ -119,7 +119,7 @@ impl Bench<'_> {
 }
 
 /// Sends transfers one by one, checks that all are pending, and returns the CPU time of each in
-/// microseconds. The first transfer waits for the end of the start and is not measured.
+/// microseconds. The first transfer waits for start-up to finish and is not measured.
 async fn admission_cpu(
     client: &mut Client,
     pids: &[u32],

@@ -26,15 +26,15 @@ use std::{
 const TRANSACTIONS_A_BLOCK: usize = 100;
 const BLOCKS_A_BATCH: usize = 100;
 const BATCHES: usize = 30;
-/// Batches before the clock counts: files and memory are made by then.
+/// Number of unmeasured batches at the start, during which files and memory are allocated.
 const WARMING: usize = 3;
 const READS: usize = 20_000;
 
-/// A value under the number of its block.
+/// Encoded values, each keyed by its big-endian block number.
 type Records = Vec<([u8; 8], Vec<u8>)>;
 
-/// Adds the rows of blocks: the whole of persisting them, and bodies and receipts alone in MDBX
-/// tables and in files.
+/// Measures the total cost of persisting blocks, and compares MDBX tables with append-only files
+/// for their bodies and receipts.
 pub(super) fn measure(dir: &Path, report: &mut Report) -> anyhow::Result<()> {
     let dir = tempfile::tempdir_in(dir)?;
     let mut chain = BenchChain::new(&dir.path().join("store"))?;
@@ -42,9 +42,10 @@ pub(super) fn measure(dir: &Path, report: &mut Report) -> anyhow::Result<()> {
     let mut files =
         [Segment::new(&dir.path().join("bodies"))?, Segment::new(&dir.path().join("receipts"))?];
     let mut rng = SmallRng::seed_from_u64(9);
-    let mut whole = Vec::new();
+    let mut persist_us_per_tx = Vec::new();
     let mut ratios = Vec::new();
-    let mut least = (f64::MAX, f64::MAX);
+    let mut tables_min = f64::MAX;
+    let mut files_min = f64::MAX;
     for batch in 0..BATCHES {
         let mut bodies = Records::new();
         let mut receipts = Records::new();
@@ -62,12 +63,13 @@ pub(super) fn measure(dir: &Path, report: &mut Report) -> anyhow::Result<()> {
             files[1].append(&receipts)
         })?;
         if batch >= WARMING {
-            whole.push(store * 1e6 / (BLOCKS_A_BATCH * TRANSACTIONS_A_BLOCK) as f64);
+            persist_us_per_tx.push(store * 1e6 / (BLOCKS_A_BATCH * TRANSACTIONS_A_BLOCK) as f64);
             ratios.push(in_tables / in_files);
-            least = (least.0.min(in_tables), least.1.min(in_files));
+            tables_min = tables_min.min(in_tables);
+            files_min = files_min.min(in_files);
         }
     }
-    let Spread { min, value, max } = Spread::of(whole);
+    let Spread { min, value, max } = Spread::of(persist_us_per_tx);
     report.add(
         format!(
             "persistence CPU of a transaction with its receipt, blocks of {TRANSACTIONS_A_BLOCK}"
@@ -78,22 +80,23 @@ pub(super) fn measure(dir: &Path, report: &mut Report) -> anyhow::Result<()> {
         FREE,
     );
     let Spread { min, value, max } = Spread::of(ratios);
-    let a_transaction = 1e6 / (BLOCKS_A_BATCH * TRANSACTIONS_A_BLOCK) as f64;
+    let to_us_per_tx = 1e6 / (BLOCKS_A_BATCH * TRANSACTIONS_A_BLOCK) as f64;
     report.add(
         "writing bodies and receipts to MDBX tables against files that are appended to, synced",
         value,
         "x",
         format!(
             "{min:.2} to {max:.2}; {:.2} us against {:.2} us a transaction",
-            least.0 * a_transaction,
-            least.1 * a_transaction
+            tables_min * to_us_per_tx,
+            files_min * to_us_per_tx
         ),
         FREE,
     );
     reads(&tables, &files[0], report)
 }
 
-/// Bodies of random blocks, from memory that the kernel keeps of either.
+/// Compares reading the bodies of random blocks from an MDBX table and from a file, both in the
+/// page cache.
 fn reads(tables: &PlainTables, file: &Segment, report: &mut Report) -> anyhow::Result<()> {
     let mut rng = SmallRng::seed_from_u64(10);
     let picks: Vec<u64> =
@@ -119,7 +122,7 @@ fn reads(tables: &PlainTables, file: &Segment, report: &mut Report) -> anyhow::R
     Ok(())
 }
 
-/// Transfers with unchecked signatures, and their receipts.
+/// Returns one block's random transfers, with unchecked signatures, and their receipts.
 fn block(rng: &mut SmallRng) -> (Vec<Transaction>, Vec<Receipt>) {
     (0..TRANSACTIONS_A_BLOCK)
         .map(|index| {
@@ -147,7 +150,7 @@ fn block(rng: &mut SmallRng) -> (Vec<Transaction>, Vec<Receipt>) {
         .unzip()
 }
 
-/// Seconds of CPU of the whole process.
+/// Returns the CPU time that the whole process uses during `run`, in seconds.
 fn cpu<E>(run: impl FnOnce() -> Result<(), E>) -> Result<f64, E> {
     let start = seconds(PROCESS_CPU);
     run()?;

@@ -10,14 +10,14 @@ use blockraft_primitives::{
 use blockraft_storage::{AppliedStep, Identity, Store, StoreOptions, init};
 use std::{path::Path, sync::Arc};
 
-/// A store that gets generated blocks.
+/// A store to which a benchmark appends generated blocks.
 pub(super) struct BenchChain {
     pub(super) store: Store,
     head: Sealed<Header>,
 }
 
 impl BenchChain {
-    /// An empty chain that keeps all of its history.
+    /// Creates an empty chain that retains all of its history.
     pub(super) fn new(datadir: &Path) -> anyhow::Result<Self> {
         let json = r#"{"config": {"chainId": 1337, "blockraft": {"shards": 4}},
             "difficulty": "0x0", "gasLimit": "0x1c9c380", "alloc": {}}"#;
@@ -71,12 +71,12 @@ impl BenchChain {
     }
 }
 
-/// The account of a number.
+/// Returns the address whose bytes encode `n`.
 pub(super) fn address(n: usize) -> Address {
     Address::left_padding_from(&(n as u64).to_be_bytes())
 }
 
-/// A topic of a number.
+/// Returns the log topic whose bytes encode `n`.
 pub(super) fn topic(n: usize) -> B256 {
     B256::left_padding_from(&(n as u64).to_be_bytes())
 }

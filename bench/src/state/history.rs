@@ -1,4 +1,4 @@
-//! Reads of earlier blocks: balances, and logs by the index.
+//! Measures historical reads: balances at earlier blocks, and log queries through the index.
 
 use super::{
     Report,
@@ -19,20 +19,21 @@ use rand::{Rng, SeedableRng, rngs::SmallRng};
 use std::{hint::black_box, path::Path};
 
 const ACCOUNTS: usize = 100_000;
-/// Accounts that a block changes: over 100,000 blocks each of them twenty times.
+/// Number of accounts that each block changes. Over 100,000 blocks, each account changes about
+/// twenty times.
 const CHANGED_A_BLOCK: usize = 20;
-/// An account that every block changes.
+/// Index of an account that every block changes.
 const HOT: usize = ACCOUNTS;
 const LOGS_A_BLOCK: usize = 8;
-/// Contracts that emit logs.
+/// Number of contracts that emit logs.
 const EMITTERS: usize = 500;
-/// Accounts that logs name.
+/// Number of distinct accounts that appear in log topics.
 const HOLDERS: usize = 10_000;
 const BLOCKS_A_PERSIST: u64 = 1_000;
 const READS: usize = 20_000;
 const ROUNDS: usize = 11;
 
-/// Adds the rows of the history, over a chain of `blocks` blocks.
+/// Measures historical reads on a chain of `blocks` blocks, and adds the results to the report.
 pub(super) fn measure(dir: &Path, blocks: u64, report: &mut Report) -> anyhow::Result<()> {
     let dir = tempfile::tempdir_in(dir)?;
     let mut chain = BenchChain::new(&dir.path().join("store"))?;
@@ -91,12 +92,14 @@ fn balances(store: &Store, blocks: u64, report: &mut Report) -> anyhow::Result<(
         ("the balance of an account that every block changed", &hot, &hot_latest, FREE),
     ] {
         let mut ratios = Vec::new();
-        let mut least = (f64::MAX, f64::MAX);
+        let mut latest_min = f64::MAX;
+        let mut past_min = f64::MAX;
         for _ in 0..ROUNDS {
             let now = read(store, now)?;
             let past = read(store, past)?;
             ratios.push(past / now);
-            least = (least.0.min(now), least.1.min(past));
+            latest_min = latest_min.min(now);
+            past_min = past_min.min(past);
         }
         let Spread { min, value, max } = Spread::of(ratios);
         report.add(
@@ -105,8 +108,8 @@ fn balances(store: &Store, blocks: u64, report: &mut Report) -> anyhow::Result<(
             "x",
             format!(
                 "{min:.2} to {max:.2}; {:.0} ns against {:.0} ns",
-                least.1 * 1e9,
-                least.0 * 1e9
+                past_min * 1e9,
+                latest_min * 1e9
             ),
             bounds,
         );
@@ -114,7 +117,7 @@ fn balances(store: &Store, blocks: u64, report: &mut Report) -> anyhow::Result<(
     Ok(())
 }
 
-/// Seconds of CPU a read.
+/// Reads each account at its block, and returns the mean CPU time of a read in seconds.
 fn read(store: &Store, reads: &[(usize, u64)]) -> anyhow::Result<f64> {
     let start = seconds(ClockId::CLOCK_THREAD_CPUTIME_ID);
     for (account, number) in reads {
@@ -123,11 +126,11 @@ fn read(store: &Store, reads: &[(usize, u64)]) -> anyhow::Result<f64> {
     Ok((seconds(ClockId::CLOCK_THREAD_CPUTIME_ID) - start) / reads.len() as f64)
 }
 
-/// The index against reading the receipts of every block.
+/// Compares log queries through the index with reading the receipts of every block.
 fn logs(store: &Store, blocks: u64, report: &mut Report) -> anyhow::Result<()> {
     let mut rng = SmallRng::seed_from_u64(8);
     let from = (blocks + 1).saturating_sub(RPC_LOGS_BLOCK_RANGE_MAX);
-    let whole = |addresses, topics| LogQuery { from, to: blocks, addresses, topics };
+    let range_query = |addresses, topics| LogQuery { from, to: blocks, addresses, topics };
     let start = seconds(ClockId::CLOCK_THREAD_CPUTIME_ID);
     let sample = (blocks / 50).max(1);
     for number in from..from + sample {
@@ -146,7 +149,7 @@ fn logs(store: &Store, blocks: u64, report: &mut Report) -> anyhow::Result<()> {
             } else {
                 addresses.push(address(rng.random_range(0..EMITTERS)))
             }
-            let query = whole(addresses, topics);
+            let query = range_query(addresses, topics);
             let start = seconds(ClockId::CLOCK_THREAD_CPUTIME_ID);
             let candidates = store.blocks_with_logs(&query)?.collect::<Result<Vec<_>, _>>()?;
             for number in &candidates {

@@ -19,15 +19,15 @@ use rand::{Rng, SeedableRng, rngs::SmallRng};
 use rayon::ThreadPoolBuilder;
 use std::{collections::BTreeMap, path::Path};
 
-/// Changed keys of a batch: half of them accounts, half slots.
+/// Number of changed keys per batch: half of them accounts, half slots.
 const BATCH_KEYS: usize = 50_000;
-/// Blocks that a batch is of.
+/// Number of blocks over which a batch's changes are spread.
 const BATCH_BLOCKS: usize = 50;
 const BATCHES: usize = 12;
-/// Contracts that the slots belong to.
+/// Number of contracts that own the storage slots.
 const CONTRACTS: usize = 200;
 
-/// Adds the row of persistence, over a state of `keys` keys.
+/// Measures the cost of persisting changes to a state of `keys` keys, and adds it to the report.
 pub(super) fn measure(dir: &Path, keys: usize, report: &mut Report) -> anyhow::Result<()> {
     let dir = tempfile::tempdir_in(dir)?;
     let mut chain = BenchChain::new(&dir.path().join("store"))?;
@@ -43,9 +43,9 @@ pub(super) fn measure(dir: &Path, keys: usize, report: &mut Report) -> anyhow::R
             chain.apply(diff, Vec::new());
         }
         let store = &chain.store;
-        let ours = timed(|| pool.install(|| while_queued(store)))?;
-        let bare = timed(|| Ok(plain.upsert(&accounts, &slots)?))?;
-        Ok((ours, bare))
+        let store_seconds = timed(|| pool.install(|| while_queued(store)))?;
+        let bare_table_seconds = timed(|| Ok(plain.upsert(&accounts, &slots)?))?;
+        Ok((store_seconds, bare_table_seconds))
     };
     // Odd numbers are slots, even ones accounts.
     for start in (0..keys).step_by(BATCH_KEYS) {
@@ -60,7 +60,9 @@ pub(super) fn measure(dir: &Path, keys: usize, report: &mut Report) -> anyhow::R
             count,
         ));
     }
-    let ratios = times.iter().map(|((ours, bare), _)| ours / bare);
+    let ratios = times
+        .iter()
+        .map(|((store_seconds, bare_table_seconds), _)| store_seconds / bare_table_seconds);
     let Spread { min, value, max } = Spread::of(ratios);
     let micros = |of: fn(&((f64, f64), usize)) -> f64| {
         median(times.iter().map(|t| of(t) * 1e6 / t.1 as f64))
@@ -71,8 +73,8 @@ pub(super) fn measure(dir: &Path, keys: usize, report: &mut Report) -> anyhow::R
         "x",
         format!(
             "{min:.2} to {max:.2} in {BATCHES} batches; {:.2} us against {:.2} us a key",
-            micros(|((ours, _), _)| *ours),
-            micros(|((_, bare), _)| *bare)
+            micros(|((store_seconds, _), _)| *store_seconds),
+            micros(|((_, bare_table_seconds), _)| *bare_table_seconds)
         ),
         at_most(1.3, 1.1),
     );
@@ -92,7 +94,7 @@ fn while_queued(store: &blockraft_storage::Store) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Sets these keys to random values.
+/// Returns a state diff that sets these keys to random values.
 fn diff(rng: &mut SmallRng, picks: &[usize]) -> StateDiff {
     let mut accounts = BTreeMap::new();
     let unchanged = |n| AccountDiff {
@@ -124,7 +126,7 @@ fn diff(rng: &mut SmallRng, picks: &[usize]) -> StateDiff {
     StateDiff { accounts, codes: Vec::new() }
 }
 
-/// Sorted accounts, and sorted slots.
+/// The encoded account records and storage slot records, each sorted by key.
 type Records = (Vec<(B256, Vec<u8>)>, Vec<(Vec<u8>, Vec<u8>)>);
 
 /// Returns the keys and values of `diffs`, sorted, as a table without history would store them.

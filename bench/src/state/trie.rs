@@ -1,4 +1,5 @@
-//! The trie: keccak in batches, updates and roots on one core and two, bytes of memory.
+//! Measures the state trie: batched keccak, updates and root computation on one and two cores, and
+//! memory usage.
 
 use super::{Report, cpu, least, seconds};
 use crate::bounds::{FREE, at_least, at_most};
@@ -13,11 +14,12 @@ use rand::{Rng, SeedableRng, rngs::SmallRng, seq::SliceRandom};
 use rayon::{ThreadPool, ThreadPoolBuilder};
 use std::hint::black_box;
 
-/// Changed accounts, and slots of one contract, of the rows that compare cores.
+/// Number of accounts that each diff changes in the comparison of one core with two.
 const CHANGED_ACCOUNTS: usize = 10_000;
+/// Number of one contract's slots that each diff changes in the comparison of one core with two.
 const CHANGED_SLOTS: usize = 50_000;
 
-/// Adds the trie's rows, over a state of `accounts` accounts.
+/// Measures the trie on a state of `accounts` accounts, and adds the results to the report.
 pub(super) fn measure(accounts: usize, report: &mut Report) -> anyhow::Result<()> {
     for len in [136, 532] {
         keccak(len, report);
@@ -38,15 +40,15 @@ fn keccak(len: usize, report: &mut Report) {
             black_box(keccak256(black_box(message)));
         }
     });
-    let together = cpu(15, || {
+    let batched = cpu(15, || {
         black_box(hash_all(&messages, |message, out| out.extend_from_slice(message)));
     });
     let nanos = |seconds: f64| seconds * 1e9 / messages.len() as f64;
     report.add(
         format!("batched keccak against one by one, {len} bytes"),
-        one_by_one / together,
+        one_by_one / batched,
         "x",
-        format!("{:.0} ns to {:.0} ns", nanos(one_by_one), nanos(together)),
+        format!("{:.0} ns to {:.0} ns", nanos(one_by_one), nanos(batched)),
         at_least(1.6, 1.9),
     );
 }
@@ -60,7 +62,7 @@ fn account(rng: &mut SmallRng) -> Account {
     Account { nonce: rng.random_range(0..1000), balance, ..Account::default() }
 }
 
-/// Sets these accounts to random values.
+/// Returns a state diff that sets these accounts to random values.
 fn set_accounts(rng: &mut SmallRng, mut picks: Vec<usize>) -> StateDiff {
     picks.sort_unstable();
     let accounts = picks.into_iter().map(|n| AccountDiff {
@@ -72,7 +74,7 @@ fn set_accounts(rng: &mut SmallRng, mut picks: Vec<usize>) -> StateDiff {
     StateDiff { accounts: accounts.collect(), codes: Vec::new() }
 }
 
-/// Sets `count` random accounts of `total`.
+/// Returns a state diff that changes `count` random accounts out of `total`.
 fn random_diff(rng: &mut SmallRng, total: usize, count: usize) -> StateDiff {
     let picks = rand::seq::index::sample(rng, total, count.min(total)).into_vec();
     set_accounts(rng, picks)
@@ -150,7 +152,8 @@ fn update_accounts(
     Ok(())
 }
 
-/// Least CPU seconds of alloy's root from sorted leaves, and the root.
+/// Computes the root from sorted leaves with alloy's `HashBuilder`. Returns the minimum CPU time in
+/// seconds, and the root.
 fn rebuild_with_hash_builder(flat: &[(B256, Account)]) -> (f64, B256) {
     let leaf = |(key, account): &(B256, Account)| {
         let Account { nonce, balance, code_hash } = *account;
@@ -160,14 +163,14 @@ fn rebuild_with_hash_builder(flat: &[(B256, Account)]) -> (f64, B256) {
     };
     let leaves: Vec<(Nibbles, Vec<u8>)> = flat.iter().map(leaf).collect();
     let mut root = B256::ZERO;
-    let least = cpu(3, || {
+    let min_seconds = cpu(3, || {
         let mut builder = HashBuilder::default();
         for (path, value) in &leaves {
             builder.add_leaf(*path, value);
         }
         root = builder.root();
     });
-    (least, root)
+    (min_seconds, root)
 }
 
 fn build(flat: &[(B256, Account)]) -> Result<StateTrie, TrieError> {

@@ -10,13 +10,13 @@ use std::fmt;
 /// Limit of the 99th percentile of block times, relative to healthy members.
 const RATIO_MAX: f64 = 2.0;
 
-/// The state of the straggler.
+/// A phase of the straggler benchmark, named after the condition of the impaired member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) enum Phase {
     /// An unmeasured phase in which members learn each other's speed.
     WarmUp,
-    /// Like the others.
+    /// All members run at the same speed.
     Healthy,
     /// One member has a small fraction of the others' CPU quota.
     Slow,
@@ -24,7 +24,7 @@ pub(crate) enum Phase {
     Stopped,
 }
 
-/// The outcomes of the leader's units of work.
+/// Counts of the work units that the leader sent to other members, by outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Units {
@@ -59,13 +59,13 @@ impl Units {
     }
 }
 
-/// The figures of one phase.
+/// The measurements of one phase of the straggler benchmark.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct PhaseReport {
     phase: Phase,
     rate: f64,
-    /// From one block to the next, as clients of healthy members see them.
+    /// Time between consecutive blocks, as clients of healthy members see them.
     block: Latency,
     blocks: usize,
     ack: Latency,
@@ -107,12 +107,13 @@ impl fmt::Display for PhaseReport {
     }
 }
 
-/// The command's result.
+/// The result of the `straggler` command.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Straggler {
     phases: Vec<PhaseReport>,
-    /// Block time at the 99th percentile against that of the healthy phases.
+    /// Block time at the 99th percentile with the member slowed down, relative to the healthy
+    /// phases.
     slow: f64,
     /// Block time at the 99th percentile with the member stopped, relative to the healthy phases.
     stopped: f64,

@@ -22,7 +22,7 @@ const BENCH: &str = env!("CARGO_BIN_EXE_blockraft-bench");
 const FIGURES: [&str; 7] =
     ["conflicts", "block-size", "threads", "members", "crashes", "stages", "merkle"];
 
-/// The working directory of a run, and its first port.
+/// The working directory and the first port of one run of `blockraft-bench paper`.
 struct Run {
     dir: TempDir,
     port: u16,

@@ -1,7 +1,6 @@
 //! The shell blocks of `bench/README.md`, run in their order with smaller sizes and on reserved
 //! ports.
 
-use Treatment::{Parse, Run, Skip};
 use blockraft_test_support::{free_ports, run_script, shell_lines};
 use std::{fs, os::unix::fs::symlink, path::Path};
 
@@ -18,32 +17,41 @@ enum Treatment {
 
 /// The first row whose prefix matches a command applies. A command without a row fails the test.
 const COMMANDS: &[(&str, Treatment)] = &[
-    ("cargo build ", Skip("needs a build")),
-    ("npm i ", Skip("needs the network")),
-    ("export PATH=", Run("")),
-    ("blockraft dev ", Run("")),
-    ("blockraft devnet ", Run("")),
-    ("until blockraft status ", Run("")),
-    ("kill $!; wait", Run("")),
-    ("blockraft-bench gen ", Run("")),
-    ("blockraft-bench send ", Run("--rpc-url $BLOCKRAFT_RPC")),
-    ("sudo target/release/blockraft-bench scale --workloads real ", Parse("needs the network")),
+    ("cargo build ", Treatment::Skip("needs a build")),
+    ("npm i ", Treatment::Skip("needs the network")),
+    ("export PATH=", Treatment::Run("")),
+    ("blockraft dev ", Treatment::Run("")),
+    ("blockraft devnet ", Treatment::Run("")),
+    ("until blockraft status ", Treatment::Run("")),
+    ("kill $!; wait", Treatment::Run("")),
+    ("blockraft-bench gen ", Treatment::Run("")),
+    ("blockraft-bench send ", Treatment::Run("--rpc-url $BLOCKRAFT_RPC")),
+    (
+        "sudo target/release/blockraft-bench scale --workloads real ",
+        Treatment::Parse("needs the network"),
+    ),
     (
         "sudo target/release/blockraft-bench scale ",
-        Run("--port $BLOCKRAFT_PORT --quota 0 --count 100 --repeats 1 --dir ."),
+        Treatment::Run("--port $BLOCKRAFT_PORT --quota 0 --count 100 --repeats 1 --dir ."),
     ),
     (
         "blockraft-bench paper --only ",
-        Run("--port $BLOCKRAFT_PORT --quota 0 --workloads wallet --weight 0"),
+        Treatment::Run("--port $BLOCKRAFT_PORT --quota 0 --workloads wallet --weight 0"),
     ),
-    ("blockraft-bench paper", Parse("takes minutes; paper.rs runs every figure at a small size")),
-    ("blockraft-bench chaos ", Parse("takes 40 minutes; the stage `load` of CI runs two")),
-    ("blockraft-bench compare-anvil ", Parse("needs anvil from the network")),
-    ("blockraft-bench reads --anvil ", Parse("needs anvil from the network")),
-    ("blockraft-bench speed --baseline ", Parse("needs a build of an earlier release")),
+    (
+        "blockraft-bench paper",
+        Treatment::Parse("takes minutes; paper.rs runs every figure at a small size"),
+    ),
+    (
+        "blockraft-bench chaos ",
+        Treatment::Parse("takes 40 minutes; the stage `load` of CI runs two"),
+    ),
+    ("blockraft-bench compare-anvil ", Treatment::Parse("needs anvil from the network")),
+    ("blockraft-bench reads --anvil ", Treatment::Parse("needs anvil from the network")),
+    ("blockraft-bench speed --baseline ", Treatment::Parse("needs a build of an earlier release")),
 ];
 
-/// Returns the line of the script for a line of the page. `port` replaces port 8545.
+/// Converts a shell line of the README to a line of the test script. `port` replaces port 8545.
 fn adapt(line: &str, port: u16) -> String {
     let line = line.split(" #").next().unwrap().trim();
     let row = COMMANDS.iter().find(|(prefix, _)| line.starts_with(prefix));
@@ -60,10 +68,10 @@ fn adapt(line: &str, port: u16) -> String {
         moved.unwrap_or_else(|| panic!("{word} is not an address of the local devnet"))
     });
     match treatment {
-        Run(arguments) => format!("{} {arguments}", words.collect::<Vec<_>>().join(" ")),
+        Treatment::Run(arguments) => format!("{} {arguments}", words.collect::<Vec<_>>().join(" ")),
         // clap validates the arguments before it reaches `--help`.
-        Parse(reason) => format!("{command} --help >/dev/null # {reason}"),
-        Skip(reason) => format!("# {command}: {reason}"),
+        Treatment::Parse(reason) => format!("{command} --help >/dev/null # {reason}"),
+        Treatment::Skip(reason) => format!("# {command}: {reason}"),
     }
 }
 

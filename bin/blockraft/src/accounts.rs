@@ -8,19 +8,20 @@ use blockraft_primitives::Allocation;
 use k256::ecdsa::SigningKey;
 use serde::Serialize;
 
-/// The phrase that every Ethereum development tool knows.
+/// The public test mnemonic that anvil, Hardhat and other development tools use.
 pub(crate) const DEV_MNEMONIC: &str = "test test test test test test test test test test test junk";
 
-/// The number of its accounts that the files in `genesis/` fund.
+/// The number of accounts of [`DEV_MNEMONIC`] that the files in `genesis/` fund.
 pub(crate) const DEV_ACCOUNT_COUNT: u32 = 20;
 
-/// An address and its key. Development only: the keys are printed.
+/// An account of a development chain, with its private key. The keys are printed, so this type is
+/// for development only.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct DevAccount {
     pub(crate) address: Address,
     pub(crate) private_key: B256,
-    /// Wei that the genesis gives it.
+    /// The account's genesis balance, in wei.
     pub(crate) balance: U256,
 }
 
@@ -49,10 +50,10 @@ pub(crate) fn signing_key(private_key: B256) -> anyhow::Result<SigningKey> {
         .context("the private key is not a valid secp256k1 key")
 }
 
-/// Where development tools derive their accounts, before the number of each.
+/// The BIP-44 derivation path that development tools use, without the account index.
 pub(crate) const DERIVATION_PATH: &str = "m/44'/60'/0'/0/";
 
-/// Derives `count` accounts at `path` and their numbers.
+/// Derives the first `count` accounts of a mnemonic. Each account's index is appended to `path`.
 pub(crate) fn derive(mnemonic: &str, path: &str, count: u32) -> anyhow::Result<Vec<DevAccount>> {
     let builder = MnemonicBuilder::<English>::default()
         .phrase(mnemonic)
@@ -69,16 +70,16 @@ pub(crate) fn derive(mnemonic: &str, path: &str, count: u32) -> anyhow::Result<V
         .collect()
 }
 
-/// Gives each account this balance, or 10,000 ETH.
+/// Sets each account's genesis balance to `balance`, which defaults to 10,000 ETH.
 pub(crate) fn fund(genesis: &mut Genesis, accounts: &[DevAccount], balance: Option<U256>) {
-    let usual = || parse_ether("10000").expect("a constant that parses");
-    let balance = balance.unwrap_or_else(usual);
+    let default_balance = || parse_ether("10000").expect("a constant that parses");
+    let balance = balance.unwrap_or_else(default_balance);
     for account in accounts {
         genesis.alloc.entry(account.address).or_default().balance = balance;
     }
 }
 
-/// Notes what a genesis gives to each account.
+/// Copies each account's balance from the genesis allocation.
 pub(crate) fn read_balances(genesis: &Allocation, accounts: &mut [DevAccount]) {
     for account in accounts {
         account.balance = genesis.get(account.address).map_or(U256::ZERO, |a| a.balance);

@@ -1,4 +1,5 @@
-//! The command line. Flags are also `BLOCKRAFT_*` variables; `node` reads a TOML file beneath both.
+//! The command line. Flags can also be set by `BLOCKRAFT_*` environment variables. `node` also
+//! reads a TOML file, which has the lowest precedence.
 
 mod allowlists;
 mod anvil;
@@ -138,8 +139,8 @@ pub(crate) enum Command {
     HostScripts,
 }
 
-/// Parses a command line with the variables of this process. Under the name `anvil` the program is
-/// `blockraft anvil`, except where a node starts it for tracers.
+/// Parses a command line together with this process's environment variables. If the executable is
+/// named `anvil`, it acts as `blockraft anvil`, unless a node starts it to host JavaScript tracers.
 pub(crate) fn parse_command_line(mut arguments: Vec<OsString>) -> Result<ArgMatches, clap::Error> {
     let is_alias = arguments.first().is_some_and(|program| Path::new(program).ends_with("anvil"));
     if is_alias && arguments.get(1).is_none_or(|first| first != "host-scripts") {
@@ -153,24 +154,26 @@ pub(crate) fn parse_wei(ether: &str) -> Result<U256, String> {
     parse_ether(ether).map_err(|_| format!("`{ether}` is not a valid amount of ether"))
 }
 
-/// Parses the newest hard fork of a new chain: Paris, or a later one that changes the rules.
+/// Returns the parser of `--hardfork`, which accepts Paris and the later hardforks that change the
+/// rules.
 fn hardfork_parser() -> impl TypedValueParser<Value = Hardfork> {
-    let offered = Hardfork::required().filter(|fork| *fork >= Hardfork::Paris);
-    let values =
-        offered.map(|fork| PossibleValue::new(fork.name()).aliases(fork.aliases().iter().copied()));
+    let selectable = Hardfork::required().filter(|hardfork| *hardfork >= Hardfork::Paris);
+    let values = selectable.map(|hardfork| {
+        PossibleValue::new(hardfork.name()).aliases(hardfork.aliases().iter().copied())
+    });
     PossibleValuesParser::new(values).map(|name| {
         Hardfork::from_name(&name).expect("the possible values are names of hard forks")
     })
 }
 
-/// For how many blocks below the head the state, or the block itself, is kept. In TOML it is a
-/// number or `"full"`.
+/// The number of blocks below the head for which state history, or the blocks themselves, are
+/// retained. In TOML it is a number or `"full"`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum History {
-    /// All of them.
+    /// Nothing is pruned.
     Full,
-    /// A number of blocks.
+    /// This number of recent blocks is retained.
     #[serde(untagged)]
     Blocks(u64),
 }
@@ -183,20 +186,20 @@ impl History {
         }
     }
 
-    /// Returns the state history for `--history` and `--blocks`. Without `--history` it is
-    /// `default`, limited to `--blocks`.
+    /// Returns the retention of state history, given `--history` and `--blocks`. Without
+    /// `--history` it is `default`, limited to `--blocks`.
     pub(crate) fn within(
         history: Option<Self>,
         blocks: Option<Self>,
         default: Self,
     ) -> anyhow::Result<Self> {
-        let kept = blocks.unwrap_or(Self::Full);
-        let history =
-            history.unwrap_or_else(|| std::cmp::min_by_key(default, kept, |h| h.blocks()));
+        let block_retention = blocks.unwrap_or(Self::Full);
+        let history = history
+            .unwrap_or_else(|| std::cmp::min_by_key(default, block_retention, |h| h.blocks()));
         anyhow::ensure!(
-            history.blocks() <= kept.blocks(),
+            history.blocks() <= block_retention.blocks(),
             "--history is longer than --blocks {}, but blocks must be kept as long as their state: lower or remove --history",
-            kept.blocks()
+            block_retention.blocks()
         );
         Ok(history)
     }
@@ -290,7 +293,7 @@ pub(crate) struct AuthRpcArgs {
 }
 
 impl AuthRpcArgs {
-    /// Whether the Engine API is asked for.
+    /// Returns whether any flag enables the Engine API.
     pub(crate) fn is_on(&self) -> bool {
         self.addr.is_some()
             || self.port.is_some()
@@ -308,7 +311,7 @@ impl AuthRpcArgs {
     }
 }
 
-/// A member as configured.
+/// A cluster member's node id and addresses, as given by a flag or the configuration file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) struct MemberArg {
@@ -318,16 +321,16 @@ pub(crate) struct MemberArg {
 }
 
 fn parse_member(text: &str) -> Result<MemberArg, String> {
-    let wrong = || format!("`{text}` is not of the form id=raft-host:port/rpc-host:port");
-    let (id, addresses) = text.split_once('=').ok_or_else(wrong)?;
-    let (raft_addr, rpc_addr) = addresses.split_once('/').ok_or_else(wrong)?;
+    let format_error = || format!("`{text}` is not of the form id=raft-host:port/rpc-host:port");
+    let (id, addresses) = text.split_once('=').ok_or_else(format_error)?;
+    let (raft_addr, rpc_addr) = addresses.split_once('/').ok_or_else(format_error)?;
     let address = |text: &str| {
-        let (host, port) = text.rsplit_once(':').ok_or_else(wrong)?;
+        let (host, port) = text.rsplit_once(':').ok_or_else(format_error)?;
         let is_address = !host.is_empty() && port.parse::<u16>().is_ok();
-        is_address.then(|| text.to_owned()).ok_or_else(wrong)
+        is_address.then(|| text.to_owned()).ok_or_else(format_error)
     };
     Ok(MemberArg {
-        id: id.parse().map_err(|_| wrong())?,
+        id: id.parse().map_err(|_| format_error())?,
         raft_addr: address(raft_addr)?,
         rpc_addr: address(rpc_addr)?,
     })

@@ -7,4 +7,5 @@ pub(crate) mod dev;
 pub(crate) mod devnet;
 mod directory;
 pub(crate) mod fork;
+mod hardforks;
 mod reopen;

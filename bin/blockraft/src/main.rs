@@ -1,7 +1,7 @@
 //! BlockRaFT: one logical Ethereum node made of several machines.
 //!
-//! The one binary. `cli/` defines the command line, and each command is a file of `commands/`,
-//! `development/` or `conformance/`. Only `system/output.rs` prints.
+//! This is the node's only binary. `cli/` defines the command line, and each command is a file of
+//! `commands/`, `development/` or `conformance/`. Only `system/output.rs` prints.
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests write their own files"))]
 
 mod accounts;

@@ -1,5 +1,5 @@
-//! The pages of `docs/reference/`, made from the code that they describe. A page that is not
-//! current fails the test below, whose message has the command that writes them again.
+//! Generates the pages of `docs/reference/` from the code that they describe. An outdated page
+//! fails the test below, whose message has the command that regenerates them.
 
 mod method_properties;
 mod test_methods;
@@ -34,19 +34,22 @@ fn generated_reference_pages_are_up_to_date() {
         if std::env::var_os("BLOCKRAFT_WRITE_REFERENCE").is_some() {
             fs::write(&path, &text).unwrap();
         }
-        let there = fs::read_to_string(&path).unwrap_or_default();
-        assert!(there == text, "docs/reference/{name} is not current; this writes it:\n  {WRITE}");
+        let existing = fs::read_to_string(&path).unwrap_or_default();
+        assert!(
+            existing == text,
+            "docs/reference/{name} is not current; this writes it:\n  {WRITE}"
+        );
     }
 }
 
-/// A page's title, and where its text comes from.
+/// Returns the start of a page: its title, a comment that names its source, and its introduction.
 fn page(title: &str, source: &str, introduction: &str) -> String {
     format!(
         "# {title}\n\n<!-- Made from {source}. Do not edit: `just reference` writes it. -->\n\n{introduction}\n"
     )
 }
 
-/// One line, for a cell of a table.
+/// Formats text as a Markdown table cell: on one line, with `|` escaped.
 fn cell(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ").replace('|', "\\|")
 }
@@ -90,7 +93,7 @@ fn arguments(command: &Command) -> Vec<&Arg> {
     command.get_arguments().filter(is_own).collect()
 }
 
-/// An argument as it is typed: `--threads <THREADS>`.
+/// Formats an argument as it is typed: `--threads <THREADS>`.
 fn usage(arg: &Arg) -> String {
     let values = choices(arg).map(|(name, _)| name).collect::<Vec<_>>();
     let names = arg.get_value_names().unwrap_or_default();
@@ -185,7 +188,7 @@ fn methods(documents: [String; 3]) -> String {
             });
             let parameters = parameters.collect::<Vec<_>>().join(", ");
             let summary = cell(method["summary"].as_str().unwrap_or_default());
-            // Long summaries of the specification begin with a sentence that says it all.
+            // Long summaries of the specification begin with a sentence that is sufficient here.
             let summary = summary.split_inclusive(". ").next().unwrap_or_default().trim();
             writeln!(text, "| `{name}` | {} | {summary} |", cell(&parameters)).unwrap();
         }
@@ -205,8 +208,8 @@ fn metrics(source: &str) -> String {
     text
 }
 
-/// The sections of the limits that clients meet, with their titles, in the order of the page. All
-/// others follow as internal limits.
+/// The sections of `limits.rs` that affect clients, each with its title on the page, in page order.
+/// All others follow as internal limits.
 const SECTIONS: [(&str, &str); 8] = [
     ("Transactions", "Transactions"),
     ("Pool", "Pool"),
@@ -218,7 +221,8 @@ const SECTIONS: [(&str, &str); 8] = [
     ("Forks", "Forks"),
 ];
 
-/// The words that end the comment of a limit in those sections, with their meanings.
+/// The words that state what happens at a limit, with their meanings. The doc comment of each limit
+/// that affects clients ends with one of them.
 const EFFECTS: [(&str, &str); 6] = [
     ("Refuses", "the request fails with an error"),
     ("Evicts", "something older or less valuable is removed"),
@@ -281,7 +285,7 @@ fn parse_limits(source: &str) -> Vec<Limit> {
         Some((name.split(':').next()?, expression.trim_end_matches(';')))
     }
     let source = source.replace("=\n   ", "=");
-    // A constant may be defined by a later one, so the values are worked out twice.
+    // A constant may be defined by a later one, so the file is evaluated twice.
     let mut known = BTreeMap::new();
     for (name, expression) in source.lines().chain(source.lines()).filter_map(constant) {
         known.extend(value_of(expression, &known).map(|value| (name.to_owned(), value)));
@@ -349,7 +353,7 @@ fn docs_generator_evaluates_constant_expressions_with_operator_precedence() {
     }
 }
 
-/// Bytes in the greatest unit that gives a whole number.
+/// Formats a byte count in the largest unit that gives a whole number.
 fn format_bytes(value: u64) -> String {
     for (unit, size) in [("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)] {
         if value >= size && value.is_multiple_of(size) {

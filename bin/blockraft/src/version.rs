@@ -1,6 +1,7 @@
 //! The version information that this program reports.
 
-/// The first eight digits of the commit that it was built from; empty if the build did not know it.
+/// The first eight digits of the commit that this program was built from; empty if the build did
+/// not know it.
 pub(crate) const COMMIT: &str = env!("BLOCKRAFT_COMMIT");
 
 /// The version, with the commit if it is known: `0.2.0 (1a2b3c4d)`.

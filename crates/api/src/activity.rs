@@ -2,19 +2,20 @@
 
 use serde::{Deserialize, Serialize};
 
-/// A line for the terminal. Text that a contract or its caller chose is escaped and cut.
+/// A line of a development node's activity log. Text that a contract or its caller chose is escaped
+/// and truncated.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ActivityLine {
-    /// The subject of the line.
+    /// The kind of event that the line reports.
     pub kind: ActivityKind,
     /// The line, without a line break.
     pub text: String,
 }
 
-/// The subject of an [`ActivityLine`].
+/// The kind of event reported by an [`ActivityLine`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ActivityKind {
-    /// A block, or a transaction that succeeded.
+    /// The summary of a block, or of a successful transaction.
     Summary,
     /// A transaction in a block that reverted or halted.
     FailedTransaction,
@@ -25,12 +26,12 @@ pub enum ActivityKind {
 }
 
 impl ActivityKind {
-    /// Returns a line of this kind.
+    /// Creates an activity log line of this kind.
     pub const fn line(self, text: String) -> ActivityLine {
         ActivityLine { kind: self, text }
     }
 
-    /// Returns whether such lines help to debug a contract.
+    /// Returns whether lines of this kind help to debug a contract.
     pub const fn is_diagnostic(self) -> bool {
         !matches!(self, Self::Summary)
     }

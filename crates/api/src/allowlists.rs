@@ -6,14 +6,15 @@ use blockraft_primitives::{AllowlistChange, AllowlistError};
 /// The service of the node that the `perm_` methods call.
 #[async_trait]
 pub trait AllowlistBackend: Send + Sync {
-    /// Changes the list of senders on all members. Returns once this member has applied the change.
+    /// Changes the sender allowlist on all members. Returns once this member has applied the
+    /// change.
     async fn change_senders(&self, change: AllowlistChange) -> Result<(), AllowlistChangeError>;
 }
 
 /// The reason why a change of an allowlist has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum AllowlistChangeError {
-    /// The change does not fit the list.
+    /// The change is not valid for the current allowlist.
     #[error(transparent)]
     Invalid(AllowlistError),
     /// The cluster has no leader. Nothing was written.

@@ -1,8 +1,8 @@
 //! The node as its RPC server sees it.
 
 use crate::{
-    BadBlocks, ClusterReport, ClusterStatus, DevelopmentBackend, Disagreement, FollowBackend,
-    HeadHistory, Submission, TxTimeline, async_trait,
+    BackendError, BadBlocks, ClusterReport, ClusterStatus, DevelopmentBackend, Disagreement,
+    FollowBackend, HeadChange, HeadHistory, Submission, TxTimeline, async_trait,
 };
 use alloy_primitives::{Address, B256, Bytes, U256};
 use blockraft_primitives::{
@@ -15,9 +15,6 @@ use serde::{Deserialize, Serialize};
 use std::{collections::BTreeSet, fmt, sync::Arc};
 use tokio::sync::{broadcast, mpsc, watch};
 
-/// An error whose type belongs to a higher crate. The RPC server only shows it to the client.
-pub type BackendError = Box<dyn std::error::Error + Send + Sync>;
-
 /// The shared state and channels of a node, and its [`Backend`] for everything that needs the
 /// node's own code.
 #[derive(Clone)]
@@ -26,17 +23,18 @@ pub struct RpcContext {
     pub store: Store,
     /// The replicated pool; the node is its only writer.
     pub pool: Arc<RwLock<Pool>>,
-    /// Takes raw transactions; the node's gateway task holds the receiver.
+    /// The channel for submitting raw transactions; the node's gateway task holds the receiver.
     pub submissions: mpsc::Sender<Submission>,
-    /// One message for each block that became visible and for each unwind, in order.
+    /// Broadcasts head changes in order: one for each block that became visible and for each
+    /// unwind.
     pub heads: broadcast::Sender<HeadChange>,
     /// Transactions that became executable, one message for each applied `Admit` entry.
     pub pending: broadcast::Sender<Arc<[Transaction]>>,
     /// This node's view of the cluster.
     pub cluster: watch::Receiver<ClusterStatus>,
-    /// Proofs, reports and calls to other members.
+    /// The node's services for proofs, reports and calls to other members.
     pub backend: Arc<dyn Backend>,
-    /// `None` unless this is a development chain.
+    /// The node's services for test methods; `None` unless this is a development chain.
     pub development: Option<Arc<dyn DevelopmentBackend>>,
 }
 
@@ -53,11 +51,12 @@ pub trait Backend: Send + Sync {
     /// Returns the options of the next block, as this node would build it.
     fn next_block_options(&self) -> ClusterOptions;
 
-    /// Returns the wall clock, seconds since 1970.
+    /// Returns the wall-clock time in seconds since 1970.
     fn unix_seconds(&self) -> u64;
 
-    /// Returns the Merkle proof of an account and its slots at a block. Blocking; like the next two
-    /// it fails soon after `is_cancelled` returns `true`.
+    /// Returns the Merkle proof of an account and its slots at a block. Blocking. Like
+    /// [`Self::state_root`] and [`Self::witness`], it fails soon after `is_cancelled` returns
+    /// `true`.
     fn prove(
         &self,
         block: u64,
@@ -87,7 +86,8 @@ pub trait Backend: Send + Sync {
     /// Returns the payloads that this node found invalid.
     fn bad_blocks(&self) -> &BadBlocks;
 
-    /// Returns the disagreements that this node found as leader since it started, oldest first.
+    /// Returns the execution disagreements between members that this node found as leader since it
+    /// started, oldest first.
     fn evidence(&self) -> Vec<Disagreement>;
 
     /// Returns the connection to the upstream while the chain follows another one.
@@ -128,30 +128,13 @@ pub trait Backend: Send + Sync {
     async fn forward(&self, member: u64, request: String) -> Option<String>;
 }
 
-/// A change of the chain's head.
-#[derive(Clone, Debug)]
-pub enum HeadChange {
-    /// A block became visible.
-    Added(Arc<SealedBlock>),
-    /// The last blocks were unwound, by a consensus client or a test method. These are the ones
-    /// with logs, oldest first.
-    Removed(Arc<[Arc<SealedBlock>]>),
-    /// A snapshot brought several blocks at once, all of which can be read.
-    Jumped {
-        /// The last block that was visible before.
-        from: u64,
-        /// The last block that came with it.
-        to: u64,
-    },
-}
-
 /// The reason why a proof is unavailable.
 #[derive(Debug, thiserror::Error)]
 pub enum ProofError {
     /// The block lies too far back for the trie to be unwound to it.
     #[error("proofs of block {requested} are not available, the oldest is {oldest}")]
     TooOld {
-        /// The block asked for.
+        /// The number of the requested block.
         requested: u64,
         /// The oldest block that can be proven now.
         oldest: u64,
@@ -168,8 +151,8 @@ pub struct ExecutionWitness {
     pub state: BTreeSet<Bytes>,
     /// The code that the block reads.
     pub codes: BTreeSet<Bytes>,
-    /// The addresses that it reads, each followed by its slots; not hashed.
+    /// The unhashed addresses that the block reads, each followed by its slots.
     pub keys: Vec<Bytes>,
-    /// RLP of the headers from the oldest one that `BLOCKHASH` asks for up to the parent.
+    /// RLP of the headers from the oldest one that `BLOCKHASH` reads up to the parent.
     pub headers: Vec<Bytes>,
 }

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 const HORIZON_MS: u64 = 2 * FORWARDER_DEADLINE_MS;
 
 tokio::task_local! {
-    static CURRENT: Deadline;
+    static CURRENT_DEADLINE: Deadline;
 }
 
 /// A time of one process's monotonic clock, in milliseconds. The clock starts at a random value, so
@@ -31,8 +31,8 @@ impl ProcessTime {
     pub fn now() -> Self {
         static ORIGIN: LazyLock<(u64, Instant)> =
             LazyLock::new(|| (u64::from(B64::random()) >> 1, Instant::now()));
-        let (origin_ms, started) = *ORIGIN;
-        Self(origin_ms + started.elapsed().as_millis() as u64)
+        let (origin_ms, started_at) = *ORIGIN;
+        Self(origin_ms + started_at.elapsed().as_millis() as u64)
     }
 }
 
@@ -41,13 +41,13 @@ impl ProcessTime {
 pub struct ClockSample {
     /// The time that the other process reported.
     pub remote: ProcessTime,
-    /// The local time after the report had arrived.
+    /// The local time, read after the other process's report had arrived.
     pub local: ProcessTime,
 }
 
 impl ClockSample {
-    /// Converts a local time for the other process. The result is early by the time that the sample
-    /// was in transit, and never late.
+    /// Converts a local time to the other process's clock. The result is early by the time that the
+    /// sample was in transit, and never late.
     pub fn to_remote(self, local: ProcessTime) -> ProcessTime {
         ProcessTime(self.remote.0.saturating_add(local.0).saturating_sub(self.local.0))
     }
@@ -67,12 +67,12 @@ impl Deadline {
 
     /// Returns the deadline of the request that the current task serves, if it has one.
     pub fn current() -> Option<Self> {
-        CURRENT.try_with(Self::clone).ok()
+        CURRENT_DEADLINE.try_with(Self::clone).ok()
     }
 
     /// Runs `request` with this deadline as the [current](Self::current) one.
     pub fn scope<F: Future>(self, request: F) -> impl Future<Output = F::Output> {
-        CURRENT.scope(self, request)
+        CURRENT_DEADLINE.scope(self, request)
     }
 
     /// Moves the deadline to `time`, if that is later.

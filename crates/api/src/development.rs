@@ -16,7 +16,7 @@ pub trait DevelopmentBackend: Send + Sync {
         command: DevelopmentCommand,
     ) -> Result<DevelopmentOutcome, DevelopmentError>;
 
-    /// Returns the clock that blocks are stamped by, in milliseconds since 1970.
+    /// Returns the clock from which block timestamps are taken, in milliseconds since 1970.
     fn now_ms(&self) -> u64;
 
     /// Returns the id of this chain instance. All members share it; a new chain from the same
@@ -29,28 +29,30 @@ pub trait DevelopmentBackend: Send + Sync {
     /// Returns a receiver that changes with every log entry that this node applies.
     fn progress(&self) -> watch::Receiver<u64>;
 
-    /// Returns the other chain's state, if this chain is a fork.
+    /// Returns the reader of the upstream chain's state, if this chain is a fork.
     fn fork(&self) -> Option<Base>;
 
-    /// Returns the source of other forks; `None` where the chain cannot be replaced.
+    /// Returns the service that opens another fork on a reset; `None` if this node cannot replace
+    /// its chain.
     fn fork_opener(&self) -> Option<Arc<dyn ForkOpener>>;
 
     /// Sets the fork base for the next `Restart` command, which does not carry a URL.
     fn stage_base(&self, base: Option<Base>);
 
-    /// Takes a piece of a [`ReplayBlock`](crate::ReplayBlock)'s RLP. Offset 0 begins a new block.
-    fn upload_replay(&self, offset: usize, piece: &[u8]) -> Result<(), BackendError>;
+    /// Receives a chunk of a [`ReplayBlock`](crate::ReplayBlock)'s RLP. Offset 0 starts a new
+    /// block.
+    fn upload_replay(&self, offset: usize, chunk: &[u8]) -> Result<(), BackendError>;
 
-    /// Has the members execute the uploaded block, whose RLP has this hash.
+    /// Executes the uploaded block across the members. `hash` is the hash of its RLP.
     async fn replay(&self, hash: B256) -> Result<ReplayRound, BackendError>;
 }
 
-/// The fork that a reset asks for.
+/// The upstream and block that a chain reset should fork from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ForkTarget {
-    /// The upstream; the present one if absent.
+    /// The upstream's URL; `None` selects the current upstream.
     pub url: Option<String>,
-    /// The block; the upstream's head if absent.
+    /// The block number to fork from; `None` selects the upstream's head.
     pub number: Option<u64>,
 }
 
@@ -59,24 +61,24 @@ pub struct ForkTarget {
 #[async_trait]
 pub trait ForkOpener: fmt::Debug + Send + Sync {
     /// Returns the genesis file and the base of a fork; without a target, those of a chain that is
-    /// no fork.
+    /// not a fork.
     async fn open(
         &self,
         target: Option<ForkTarget>,
-        present: Option<Base>,
+        current_base: Option<Base>,
     ) -> Result<(String, Option<Base>), BackendError>;
 
     /// Returns a client of the upstream at a URL that a request names.
     fn upstream(&self, url: &str) -> Result<Arc<Upstream>, BackendError>;
 }
 
-/// Why a command for a development chain has no result.
+/// The reason why a command for a development chain has no result.
 #[derive(Debug, thiserror::Error)]
 pub enum DevelopmentError {
-    /// Nothing was written.
+    /// The cluster has no leader. Nothing was written.
     #[error("no leader")]
     NoLeader,
-    /// The leader was lost after the command had gone to it.
+    /// The leader was lost after the command was sent to it.
     #[error("outcome unknown: the leader did not answer in time")]
     OutcomeUnknown,
     /// The command succeeded, but this node has not applied it yet.

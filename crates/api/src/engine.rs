@@ -10,10 +10,10 @@ use blockraft_primitives::PayloadRequest;
 use std::sync::Arc;
 use tokio::{sync::oneshot, time::Instant};
 
-/// Takes the result of a call. The receiver may be gone.
+/// Sends the result of an Engine API call to the RPC server. The receiver may have been dropped.
 pub type EngineAnswer<T> = oneshot::Sender<Result<T, EngineError>>;
 
-/// The reply channel of a queued call.
+/// The response channels and the deadline of a queued Engine API call.
 #[derive(Debug)]
 pub struct EngineReply<T> {
     deadline: Instant,
@@ -22,14 +22,18 @@ pub struct EngineReply<T> {
 }
 
 impl<T> EngineReply<T> {
-    /// Creates a reply with two receivers: one is notified when the call begins, the other gets its
-    /// result.
+    /// Creates a responder with two receivers: one is notified when the call starts, the other gets
+    /// its result.
     pub fn new(
         deadline: Instant,
     ) -> (Self, oneshot::Receiver<()>, oneshot::Receiver<Result<T, EngineError>>) {
-        let (started, has_started) = oneshot::channel();
-        let (answer, answered) = oneshot::channel();
-        (Self { deadline, started, answer }, has_started, answered)
+        let (start_notifier, start_receiver) = oneshot::channel();
+        let (result_sender, result_receiver) = oneshot::channel();
+        (
+            Self { deadline, started: start_notifier, answer: result_sender },
+            start_receiver,
+            result_receiver,
+        )
     }
 
     /// Marks the call as started. Returns the result sender and the deadline for waiting on other
@@ -44,20 +48,20 @@ impl<T> EngineReply<T> {
 pub enum EngineCall {
     /// Validate a block, whose header has the hash that the consensus client named.
     NewPayload {
-        /// The header's hash.
+        /// The block hash.
         hash: B256,
         /// The whole block.
         block: Box<Block<TxEnvelope>>,
         /// The block access list that the header commits to (EIP-7928); `None` before Amsterdam.
         access_list: Option<BlockAccessList>,
-        /// The verdict.
+        /// Receives the payload's validation status.
         reply: EngineReply<PayloadStatus>,
     },
-    /// Move the head.
+    /// Update the head, safe and finalized blocks.
     Forkchoice {
         /// The requested head, safe and finalized blocks.
         state: ForkchoiceState,
-        /// Begin to build a block on the new head.
+        /// The attributes of a payload to build on the new head, if one is requested.
         build: Option<Box<PayloadRequest>>,
         /// Receives the head's status and the id of the payload being built.
         reply: EngineReply<ForkchoiceUpdated>,
@@ -66,7 +70,7 @@ pub enum EngineCall {
     GetPayload {
         /// The payload id.
         id: PayloadId,
-        /// The block.
+        /// Receives the built payload.
         reply: EngineReply<Arc<BuiltPayload>>,
     },
 }
@@ -78,44 +82,44 @@ pub struct BuiltPayload {
     pub hash: B256,
     /// The block; blob transactions without their blobs.
     pub block: Block<TxEnvelope>,
-    /// EIP-7685; empty before Prague.
+    /// The execution requests (EIP-7685); empty before Prague.
     pub requests: Requests,
-    /// The blobs, a sidecar for each blob transaction, in block order.
+    /// The sidecar of each blob transaction, in block order.
     pub blobs: Vec<BlobTransactionSidecarVariant>,
-    /// The fee recipient's earnings, wei.
+    /// The fee recipient's earnings, in wei.
     pub value: U256,
-    /// RLP (EIP-7928); `None` before Amsterdam.
+    /// The RLP of the block access list (EIP-7928); `None` before Amsterdam.
     pub access_list: Option<Bytes>,
 }
 
 /// Why a call of the Engine API failed. An invalid payload is a result, not an error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EngineError {
-    /// No build process has this id.
+    /// No payload build has the requested id.
     #[error("Unknown payload")]
     UnknownPayload,
-    /// Safe or final blocks that are not on the head's branch.
+    /// The safe or the finalized block is not on the head's branch.
     #[error("Invalid forkchoice state")]
     InvalidForkchoice(String),
-    /// Attributes that no block on the head can have.
+    /// The payload attributes are not valid for a child of the head.
     #[error("Invalid payload attributes")]
     InvalidAttributes(String),
-    /// More bodies than one call may ask for, or a payload that the log cannot carry.
+    /// The call requests too many items, or its payload is too large for a log entry.
     #[error("Too large request")]
     TooLarge(String),
-    /// The method is not for blocks of this fork.
+    /// This version of the method does not support the block's hardfork.
     #[error("Unsupported fork")]
     UnsupportedFork(String),
-    /// The branch forks off too far below the head.
+    /// The new branch diverges too far below the head.
     #[error("Too deep reorg")]
     TooDeepReorg(String),
-    /// Arguments that do not have the shape that this version of the method has.
+    /// The arguments do not match this version of the method.
     #[error("Invalid parameters")]
     InvalidParams(String),
     /// The cluster has no leader now, or lost it: the call may be sent again.
     #[error("Server error")]
     Unavailable(String),
-    /// The node's own fault.
+    /// An internal error of the node.
     #[error("Internal error")]
     Internal(String),
 }

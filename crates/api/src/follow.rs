@@ -9,21 +9,21 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::fmt;
 
-/// The state of following, as the leader last reported it.
+/// The status of a chain that follows an upstream chain, as the leader last reported it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct FollowStatus {
     /// Scheme, host and port of the URL in use; `None` if the leader has no URL.
     pub host: Option<String>,
-    /// Whether any URL responds.
+    /// Whether any upstream URL responds.
     pub upstream_up: bool,
     /// The local head when the chain last had all known blocks.
     pub starting_block: u64,
     /// The upstream's head, or the local one if no higher head is known.
     pub highest_block: u64,
-    /// The number of blocks by which the leader is behind.
+    /// The number of blocks by which the leader is behind the upstream.
     pub lag_blocks: u64,
-    /// The time by which the leader is behind, in milliseconds.
+    /// The time by which the leader is behind the upstream, in milliseconds.
     pub lag_ms: u64,
     /// The reason why the chain cannot advance, or is too far behind. A member is not ready while
     /// there is one.
@@ -54,11 +54,11 @@ pub trait FollowBackend: Send + Sync {
     /// Returns the safe and finalized blocks that were taken from the upstream.
     fn finality(&self) -> Finality;
 
-    /// Passes raw transactions on, and returns the upstream's verdicts. Returns `None` if following
-    /// has ended, in which case the transactions belong in the local pool.
+    /// Forwards raw transactions to the upstream, and returns its result for each. Returns `None`
+    /// if following has ended, in which case the transactions belong in the local pool.
     async fn send(&self, raw: &[Bytes]) -> Option<Vec<Verdict>>;
 
-    /// Returns the result of a call to the node that takes the transactions, or `None` if there is
-    /// none in time.
+    /// Sends a call to the upstream node that receives the transactions. Returns `None` if no
+    /// result arrives in time.
     async fn ask(&self, call: Call) -> Option<Value>;
 }

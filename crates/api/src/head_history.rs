@@ -4,7 +4,6 @@
 //! hash would not do: a block that is mined again after an unwind is a new event, and may have the
 //! same hash.
 
-use crate::HeadChange;
 use alloy_eips::{BlockNumHash, eip2718::Encodable2718};
 use blockraft_primitives::{
     SealedBlock,
@@ -17,12 +16,29 @@ use serde::{Deserialize, Serialize};
 use std::{collections::VecDeque, sync::Arc};
 use tokio::sync::broadcast;
 
-/// Records that one call of [`HeadHistory::replay`] takes from the history.
+/// The maximum number of records that one call of [`HeadHistory::replay`] takes from the history.
 const PAGE_LEN: usize = 128;
-/// Updates that may wait for the slowest receiver.
+/// The number of head updates that are buffered for the slowest receiver.
 const CHANNEL_LEN: usize = 1024;
 /// Estimated memory of a header, or of a transaction and its receipt, without data and logs.
 const OVERHEAD_BYTES: usize = 1024;
+
+/// A change of the chain's head.
+#[derive(Clone, Debug)]
+pub enum HeadChange {
+    /// A block became visible.
+    Added(Arc<SealedBlock>),
+    /// The last blocks were unwound, by a consensus client or a test method. Holds the unwound
+    /// blocks that have logs, oldest first.
+    Removed(Arc<[Arc<SealedBlock>]>),
+    /// A state transfer added several blocks at once, all of which can be read.
+    Jumped {
+        /// The number of the head before the state transfer.
+        from: u64,
+        /// The number of the head after the state transfer.
+        to: u64,
+    },
+}
 
 /// The position of a change among all changes of a cluster's head.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -32,16 +48,17 @@ pub struct ChangePosition {
     order: u64,
 }
 
-/// The point up to which a subscriber has received changes.
+/// The point up to which a subscriber has received head changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeadCursor {
-    /// The last change; `None` if its block was read from the chain, without its log entry.
+    /// The position of the last change; `None` if its block was read from the chain, without its
+    /// log entry.
     pub position: Option<ChangePosition>,
     /// The head after that change.
     pub head: BlockNumHash,
 }
 
-/// A change that has just happened, and the cursor after it.
+/// A head change that has just happened, and the cursor after it.
 #[derive(Clone, Debug)]
 pub struct HeadUpdate {
     /// The change. After [`HeadChange::Jumped`], subscribers must call [`HeadHistory::replay`].
@@ -50,7 +67,7 @@ pub struct HeadUpdate {
     pub cursor: HeadCursor,
 }
 
-/// A past change.
+/// A past head change, as the history retains it.
 #[derive(Clone, Debug)]
 pub struct HeadRecord {
     /// The unwound blocks, oldest first; `None` if the change added the cursor's head.
@@ -59,7 +76,7 @@ pub struct HeadRecord {
     pub cursor: HeadCursor,
 }
 
-/// The recent changes of this member's head. It keeps unwound blocks in memory; added ones are in
+/// The recent changes of this member's head. It retains unwound blocks in memory; added ones are in
 /// the store.
 #[derive(Debug)]
 pub struct HeadHistory {
@@ -68,6 +85,7 @@ pub struct HeadHistory {
     window: Mutex<Window>,
 }
 
+/// The retained part of the head history.
 #[derive(Debug)]
 struct Window {
     /// The cursor before the oldest record.
@@ -116,8 +134,8 @@ impl HeadHistory {
         window.records.back().map_or(window.start, |record| record.cursor)
     }
 
-    /// Returns the next changes after `cursor`, or none if it is up to date. Returns `None` if they
-    /// are not known. Blocking.
+    /// Returns the next head changes after `cursor`, or none if it is up to date. Returns `None` if
+    /// they are not known. Blocking.
     ///
     /// A cursor that is older than the history continues with the blocks of the chain, if its head
     /// is still among them.

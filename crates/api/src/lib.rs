@@ -10,6 +10,7 @@
 mod activity;
 mod allowlists;
 mod backend;
+mod backend_error;
 mod bad_blocks;
 mod blockraft;
 mod deadline;
@@ -31,7 +32,8 @@ pub use allowlists::{AllowlistBackend, AllowlistChangeError};
 pub use alloy_rpc_types_engine::{
     ForkchoiceState, ForkchoiceUpdated, PayloadId, PayloadStatus, PayloadStatusEnum,
 };
-pub use backend::{Backend, BackendError, ExecutionWitness, HeadChange, ProofError, RpcContext};
+pub use backend::{Backend, ExecutionWitness, ProofError, RpcContext};
+pub use backend_error::BackendError;
 pub use bad_blocks::BadBlocks;
 pub use blockraft::{BlockraftApiClient, BlockraftApiServer};
 pub use deadline::{ClockSample, Deadline, ProcessTime};
@@ -39,7 +41,9 @@ pub use development::{DevelopmentBackend, DevelopmentError, ForkOpener, ForkTarg
 pub use engine::{BuiltPayload, EngineAnswer, EngineCall, EngineError, EngineReply};
 pub use evidence::{Disagreement, DisagreementAnswer};
 pub use follow::{FollowBackend, FollowStatus};
-pub use head_history::{ChangePosition, HeadCursor, HeadHistory, HeadRecord, HeadUpdate};
+pub use head_history::{
+    ChangePosition, HeadChange, HeadCursor, HeadHistory, HeadRecord, HeadUpdate,
+};
 pub use jsonrpsee::core::async_trait;
 pub use quantity::Quantity;
 pub use replay::{ReplayBlock, ReplayPart, ReplayRound};

@@ -20,11 +20,13 @@ pub struct ReplayBlock {
     pub transactions: Bytes,
     /// The block's withdrawals.
     pub withdrawals: Vec<Withdrawal>,
-    /// The accounts, slots and codes before it, as a diff on the empty state.
+    /// The accounts, slots and codes before the block, as a diff on the empty state.
     pub state: StateDiff,
-    /// Hashes of the blocks before it, the parent's first; zero where it reads none.
+    /// Hashes of the block's ancestors, starting with the parent; zero for those that it does not
+    /// read.
     pub block_hashes: Vec<B256>,
-    /// The JSON of the client variant that a signers' block needs, unless it is the default one.
+    /// The JSON of the client variant that a Clique, IBFT or QBFT block needs, unless it is the
+    /// default one.
     pub variant: Option<Bytes>,
 }
 
@@ -40,23 +42,23 @@ pub struct ReplayRound {
     pub logs_bloom: Bloom,
     /// keccak256 of the RLP of the block's changes.
     pub diff_hash: B256,
-    /// Every voter, by ascending number, with what it ran.
+    /// Every voter, by ascending number, with the transactions that it executed.
     pub parts: Vec<ReplayPart>,
-    /// Planning, running the parts on the members, and collecting their outcomes.
+    /// Seconds spent planning, executing the parts on the members, and collecting their outcomes.
     pub dispatch_seconds: f64,
-    /// Committing the outcomes in block order, and running stale ones again.
+    /// Seconds spent committing the outcomes in block order, and executing stale ones again.
     pub commit_seconds: f64,
     /// Number of outcomes whose reads were invalidated by an earlier transaction.
     pub conflicts: usize,
-    /// Transactions that ran a second time.
+    /// Number of transactions that were executed a second time.
     pub executed_again: usize,
 }
 
 /// A member's part of a replayed block.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ReplayPart {
-    /// The member's number.
+    /// The member's node id.
     pub member: u64,
-    /// Indices in the block, ascending.
+    /// The indices in the block of the transactions that the member executed, ascending.
     pub transactions: Vec<usize>,
 }

@@ -17,7 +17,7 @@ pub struct ClusterReport {
     pub unix_ms: u64,
     /// The chain id.
     pub chain_id: u64,
-    /// Milliseconds between blocks; 0 makes one as soon as there is a transaction.
+    /// Milliseconds between blocks; with 0, a block is built as soon as there is a transaction.
     pub block_time_ms: u64,
     /// The leader, as far as this node knows.
     pub leader: Option<NodeId>,
@@ -31,10 +31,10 @@ pub struct ClusterReport {
     /// have neither `build` nor `changed_partitions`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub transaction_blocks: Vec<BlockReport>,
-    /// The last changes of the leader that this node saw, oldest first.
+    /// The last leader changes that this node saw, oldest first.
     pub elections: Vec<ElectionReport>,
-    /// The map by which the leader planned its last block; `None` if it has none or does not
-    /// respond.
+    /// The partition map by which the leader planned its last block; `None` if it has none or does
+    /// not respond.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub partition_map: Option<PartitionMapReport>,
 }
@@ -52,7 +52,7 @@ pub struct PartitionMapReport {
     pub is_binding: bool,
 }
 
-/// A member.
+/// One member's entry in a cluster report.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct MemberReport {
@@ -62,13 +62,13 @@ pub struct MemberReport {
     pub raft_addr: String,
     /// The member's JSON-RPC address.
     pub rpc_addr: String,
-    /// Whether it votes.
+    /// Whether the member is a voter.
     pub voter: bool,
-    /// Log entries that it lacks; only a leader knows.
+    /// Number of log entries that the member lacks; only a leader knows it.
     pub lag: Option<u64>,
-    /// Milliseconds since the leader heard it, or since it heard the leader.
+    /// Milliseconds since the last contact between the member and the leader.
     pub heard_ms: Option<u64>,
-    /// The round-trip time from this node, microseconds.
+    /// The round-trip time from this node to the member, in microseconds.
     pub round_trip_us: Option<u64>,
     /// The member's own report; `None` if it does not respond.
     pub node: Option<NodeReport>,
@@ -81,17 +81,18 @@ pub struct NodeReport {
     /// The result of `blockraft_status`; it lists members only on the leader.
     #[serde(flatten)]
     pub status: NodeStatus,
-    /// Milliseconds since it heard others: a leader hears all members, any other node its leader.
+    /// Milliseconds since the node's last contact with each peer. A leader lists all members, any
+    /// other node only its leader.
     pub heard_ms: BTreeMap<NodeId, u64>,
-    /// The lengths of its queues.
+    /// The lengths of the node's queues.
     pub queues: QueueReport,
-    /// Recent durations of each stage.
+    /// Recent durations of each pipeline stage.
     pub stages: Vec<StageReport>,
     /// Work done for other members since the start.
     pub helped: HelpReport,
-    /// Processor time since the start, milliseconds.
+    /// CPU time since the node started, in milliseconds.
     pub cpu_ms: u64,
-    /// Resident memory, bytes.
+    /// Resident memory, in bytes.
     pub memory_bytes: u64,
 }
 
@@ -99,46 +100,46 @@ pub struct NodeReport {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct QueueReport {
-    /// Requests with transactions that the gateway has not taken up.
+    /// Number of transaction submissions that wait for the gateway.
     pub gateway: u64,
-    /// Batches that wait for admission, where the node leads.
+    /// Number of batches that wait for admission, if the node is the leader.
     pub admission: u64,
-    /// Own blocks that are proposed and not applied.
+    /// Number of blocks that this node has proposed but not yet applied.
     pub proposed_blocks: u64,
-    /// Units of work of other members.
+    /// Number of work units from other members.
     pub units: u64,
-    /// Applied blocks that are not on disk yet.
+    /// Number of applied blocks that are not on disk yet.
     pub unwritten_blocks: u64,
 }
 
-/// The time that a stage took, over the last blocks.
+/// The latency of one pipeline stage over the last blocks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct StageReport {
-    /// `gateway` and `pool` for transactions; `cut`, `execute`, `root`, `propose`, `replicate` and
-    /// `apply` for blocks.
+    /// The stage's name: `gateway` and `pool` for transactions; `cut`, `execute`, `root`,
+    /// `propose`, `replicate` and `apply` for blocks.
     pub stage: String,
-    /// Transactions or blocks that passed it.
+    /// Number of transactions or blocks that passed the stage.
     pub count: u64,
-    /// Median, microseconds.
+    /// Median duration, in microseconds.
     pub p50_us: u64,
-    /// 99th percentile, microseconds.
+    /// 99th percentile of the duration, in microseconds.
     pub p99_us: u64,
 }
 
-/// Work that a node has done for others.
+/// Counters of the work that a node has done for other members.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct HelpReport {
-    /// Transactions that it ran for blocks of others, without probes.
+    /// Number of transactions that the node executed for other members' blocks, excluding probes.
     pub transactions: u64,
-    /// Senders that it recovered for the gateway of another member.
+    /// Number of senders that the node recovered for the gateway of another member.
     pub senders: u64,
     /// Always 0: members no longer hash parts of the state for others.
     pub subtries: u64,
 }
 
-/// A block.
+/// One recent block's entry in a cluster report.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct BlockReport {
@@ -148,42 +149,42 @@ pub struct BlockReport {
     pub number: u64,
     /// The block hash.
     pub hash: B256,
-    /// Seconds since 1970, as in its header.
+    /// The header's timestamp, in seconds since 1970.
     pub timestamp: u64,
-    /// When it became visible, milliseconds since 1970.
+    /// The time at which the block became visible, in milliseconds since 1970.
     pub applied_unix_ms: u64,
-    /// Number of its transactions.
+    /// Number of transactions in the block.
     pub transaction_count: u64,
     /// The block's gas used.
     pub gas_used: u64,
     /// The block's gas limit.
     pub gas_limit: u64,
-    /// The member that built it; `None` for a block of a consensus client.
+    /// The member that built the block; `None` for a block of a consensus client.
     pub builder_id: Option<NodeId>,
-    /// How it was built; `None` if its builder did not report that.
+    /// How the block was built; `None` if its builder did not report that.
     pub build: Option<BuildReport>,
-    /// The partitions whose state it changed. They are recorded only while reports are being
+    /// The partitions whose state the block changed. They are recorded only while reports are being
     /// requested.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub changed_partitions: Vec<u8>,
 }
 
-/// How a block was built.
+/// The stage durations and the work distribution of one block's build.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct BuildReport {
     /// Microseconds to take transactions from the pool.
     pub cut_us: u64,
-    /// Microseconds to run them.
+    /// Microseconds to execute the block's transactions.
     pub execute_us: u64,
     /// Microseconds to compute the state root.
     pub root_us: u64,
     /// Microseconds to write the log entry and give it to Raft.
     pub propose_us: u64,
-    /// Microseconds until it was committed.
+    /// Microseconds until the block's log entry was committed.
     pub replicate_us: u64,
-    /// The parts that members ran before the block was put together. Without parts the builder ran
-    /// all.
+    /// The parts of the block that members executed before it was assembled. Empty if the builder
+    /// executed every transaction.
     pub parts: Vec<PartReport>,
     /// Why no transaction was dispatched to another member.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -194,33 +195,34 @@ pub struct BuildReport {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct PartReport {
-    /// The member.
+    /// The member that executed this part.
     pub node_id: NodeId,
-    /// Number of transactions.
+    /// Number of transactions that the member executed.
     pub transaction_count: u64,
-    /// Number of those whose outcomes went into the block; `None` from a builder of an earlier
-    /// release.
+    /// Number of the member's transactions whose outcomes went into the block; `None` from a
+    /// builder of an earlier release.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kept_count: Option<u64>,
 }
 
-/// A change of the leader.
+/// A leader change that the reporting node observed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ElectionReport {
     /// The new leader's term.
     pub term: u64,
-    /// The leader before; `None` for the first one since this node started.
+    /// The previous leader; `None` for the first one since this node started.
     pub from: Option<NodeId>,
     /// The new leader.
     pub to: NodeId,
-    /// When this node knew the new leader, milliseconds since 1970.
+    /// The time at which this node learned of the new leader, in milliseconds since 1970.
     pub unix_ms: u64,
-    /// How long no leader was heard before, milliseconds.
+    /// Milliseconds without contact from any leader before the change.
     pub silence_ms: u64,
-    /// The last block before the change.
+    /// The number of the last block before the leader change.
     pub last_block: Option<u64>,
-    /// From that block to the first one after the change, milliseconds; `None` until there is one.
+    /// Milliseconds from the last block before the change to the first one after it; `None` until
+    /// there is one.
     pub block_gap_ms: Option<u64>,
 }
 
@@ -228,16 +230,16 @@ impl ClusterReport {
     /// Returns the number of the reporting node's head. Blocks above it, which an earlier report
     /// may have listed, were unwound. `None` if the node is not a member.
     pub fn head_number(&self) -> Option<u64> {
-        let own = self.members.iter().find(|member| member.id == self.node_id)?;
-        Some(own.node.as_ref()?.status.block_number)
+        let local_member = self.members.iter().find(|member| member.id == self.node_id)?;
+        Some(local_member.node.as_ref()?.status.block_number)
     }
 
     /// Returns a copy with only the blocks after a [sequence number](BlockReport::sequence).
     pub fn with_blocks_after(&self, sequence: u64) -> Self {
-        let newer = self.blocks.partition_point(|block| block.sequence <= sequence);
+        let first_newer = self.blocks.partition_point(|block| block.sequence <= sequence);
         let Self { members, elections, partition_map, .. } = self;
         Self {
-            blocks: self.blocks[newer..].to_vec(),
+            blocks: self.blocks[first_newer..].to_vec(),
             transaction_blocks: self.transaction_blocks.clone(),
             members: members.clone(),
             elections: elections.clone(),

@@ -11,19 +11,19 @@ use tokio::time::Instant;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// Takes writes.
+    /// The node leads the cluster and accepts writes.
     Leader,
-    /// Follows and votes.
+    /// The node replicates the leader's log and votes.
     #[default]
     Follower,
-    /// Seeks votes.
+    /// The node requests votes to become the leader.
     Candidate,
-    /// Follows without a vote.
+    /// The node replicates the leader's log but does not vote.
     Learner,
 }
 
 impl Role {
-    /// The name in output and headers.
+    /// Returns the role's name as used in output and HTTP headers.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Leader => "leader",
@@ -50,14 +50,14 @@ pub struct ClusterStatus {
     pub role: Role,
     /// This node's Raft term.
     pub term: u64,
-    /// The leader: this node, if a majority has confirmed it lately, or another one that has told
-    /// this node so.
+    /// The leader: this node, if a majority has confirmed it recently, or another one that has
+    /// reported such a confirmation to this node.
     pub leader: Option<NodeId>,
-    /// Last entry in its log.
+    /// Index of the last entry in this node's log.
     pub last_log_index: u64,
-    /// Last entry that it knows to be committed.
+    /// Index of the last entry that this node knows to be committed.
     pub committed_index: u64,
-    /// Last entry that it has applied.
+    /// Index of the last entry that this node has applied.
     pub applied_index: u64,
     /// All members, by id.
     pub members: Vec<MemberStatus>,
@@ -74,7 +74,7 @@ pub struct ClusterStatus {
     /// node, or on the leader any member.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub transfers: Vec<Transfer>,
-    /// The state of following; `None` unless the chain follows another one.
+    /// The status of following the upstream; `None` unless the chain follows another one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub follow: Option<FollowStatus>,
     /// The time at which the leader's last confirmation expires. After it, no leader is known and
@@ -83,17 +83,18 @@ pub struct ClusterStatus {
     pub valid_until: Option<Instant>,
 }
 
-/// A member that is pulling the state from another one, or needs to.
+/// The status of a member that is receiving a state transfer, or needs one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Transfer {
-    /// The member.
+    /// The member that receives the state.
     pub id: NodeId,
-    /// The estimated part that is done.
+    /// The estimated percentage of the state transfer that is complete.
     pub percent: u8,
-    /// The estimated time to the end, once there is a rate.
+    /// The estimated remaining time, once the transfer rate is known.
     pub seconds_left: Option<u64>,
-    /// Its release is too old for this cluster, so it gets neither entries nor the state.
+    /// Whether the member's release is too old for this cluster, so that it gets neither entries
+    /// nor the state.
     pub needs_upgrade: bool,
     /// Whether the receiver's disk lacks room for the state.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -104,14 +105,14 @@ pub struct Transfer {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct SyncRange {
-    /// The block that it was at when it began.
+    /// The node's head block when it started to sync.
     pub starting_block: u64,
-    /// The last block that it has heard of.
+    /// The highest block that the node knows to exist.
     pub highest_block: u64,
 }
 
 impl ClusterStatus {
-    /// Committed entries that this node has not applied yet.
+    /// Returns the number of committed entries that this node has not applied yet.
     pub fn applied_lag(&self) -> u64 {
         self.committed_index.saturating_sub(self.applied_index)
     }
@@ -132,7 +133,8 @@ impl ClusterStatus {
         status
     }
 
-    /// Why a balancer should not send clients here; empty when the node is ready (`GET /readyz`).
+    /// Returns the reasons why a load balancer should not send clients here; empty when the node is
+    /// ready (`GET /readyz`).
     pub fn unready_reasons(&self) -> Vec<String> {
         let mut reasons: Vec<String> = self.fault.iter().cloned().collect();
         reasons.extend(self.follow.as_ref().and_then(|follow| follow.fault.clone()));
@@ -148,7 +150,7 @@ impl ClusterStatus {
     }
 }
 
-/// A member as another one sees it.
+/// The status of one member, as the reporting node sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct MemberStatus {
@@ -158,11 +160,11 @@ pub struct MemberStatus {
     pub raft_addr: String,
     /// The member's JSON-RPC address.
     pub rpc_addr: String,
-    /// Whether it votes.
+    /// Whether the member is a voter.
     pub voter: bool,
-    /// The highest log index known to be replicated on it; only the leader knows.
+    /// The highest log index known to be replicated on the member; only the leader knows.
     pub matched: Option<u64>,
-    /// Whether it has responded to the leader recently; only the leader knows.
+    /// Whether the member has responded to the leader recently; only the leader knows.
     pub answers: Option<bool>,
 }
 
@@ -177,16 +179,16 @@ pub struct NodeStatus {
     pub block_number: u64,
     /// The hash of the head block.
     pub block_hash: B256,
-    /// Transactions in the pool that could go into the next block.
+    /// Number of pooled transactions that could go into the next block.
     pub pool_pending: u64,
-    /// Transactions in the pool that wait for an earlier nonce.
+    /// Number of pooled transactions that wait for an earlier nonce.
     pub pool_queued: u64,
     /// The result of `web3_clientVersion`.
     pub client_version: String,
     /// On a fork: why the last fetch from the upstream has failed, if it has.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub upstream_failure: Option<String>,
-    /// The names of the chains that this node has abandoned and still keeps.
+    /// The names of the chains that this node has abandoned and still retains.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub retired_generations: Vec<String>,
 }

@@ -1,4 +1,4 @@
-//! Raw transactions from the RPC server to the node's gateway, and the verdicts that come back.
+//! Raw transactions from the RPC server to the node's gateway, and their results.
 
 use crate::Deadline;
 use alloy_primitives::{B256, Bytes};
@@ -7,15 +7,15 @@ use blockraft_txpool::PoolError;
 use blockraft_upstream::RemoteError;
 use tokio::sync::oneshot;
 
-/// Raw transactions on their way to the gateway: those of one request, in its order.
+/// The raw transactions of one request, in order, as they are sent to the gateway.
 #[derive(Debug)]
 pub struct Submission {
     /// EIP-2718 envelopes as the client sent them, for blobs with the sidecar.
     pub raw: Vec<Bytes>,
     /// The time after which no leader may append them, if the request has a deadline.
     pub deadline: Option<Deadline>,
-    /// One verdict each: the hash once the transaction is in a committed entry. The receiver may be
-    /// gone.
+    /// Sends one result for each transaction: its hash, once it is in a committed entry. The
+    /// receiver may have been dropped.
     pub reply: oneshot::Sender<Vec<Verdict>>,
 }
 
@@ -25,11 +25,11 @@ pub type Verdict = Result<B256, SubmitError>;
 /// Why a transaction was not acknowledged.
 #[derive(Debug, thiserror::Error)]
 pub enum SubmitError {
-    /// Not a transaction of this chain, or the pool refuses it. A transaction that the pool has
-    /// already is no refusal: its verdict is its hash.
+    /// The transaction is not valid for this chain, or the pool refuses it. A transaction that is
+    /// already in the pool is not refused: its result is its hash.
     #[error(transparent)]
     Pool(#[from] PoolError),
-    /// No leader within the time that a write waits for one. Nothing was written.
+    /// No leader became known before the timeout. Nothing was written.
     #[error("no leader")]
     NoLeader {
         /// The term that this node knows.
@@ -39,11 +39,11 @@ pub enum SubmitError {
         /// Suggested delay before a retry, in milliseconds.
         retry_after_ms: u64,
     },
-    /// The leader was lost, or lost its majority, after the transaction had gone to it: it may or
+    /// The leader was lost, or lost its majority, after the transaction was sent to it: it may or
     /// may not be in the log. Sending it again is safe.
     #[error("outcome unknown: the leader did not answer in time; send the transaction again")]
     OutcomeUnknown {
-        /// The transaction.
+        /// The transaction hash.
         hash: B256,
     },
     /// The transaction is in a committed entry, which this member has not applied in time. Sending
@@ -52,7 +52,7 @@ pub enum SubmitError {
         "the cluster has accepted the transaction, but this member is behind and does not have it yet"
     )]
     Behind {
-        /// The transaction.
+        /// The transaction hash.
         hash: B256,
     },
     /// The node serves an imported, read-only chain.
@@ -76,7 +76,7 @@ pub enum SubmitError {
     /// The leader could not read the sender's account. Nothing was written.
     #[error("the leader could not read the state to check the transaction; its log has the cause")]
     StateRead,
-    /// The node is going down.
+    /// The node is shutting down.
     #[error("the node is shutting down")]
     ShuttingDown,
 }

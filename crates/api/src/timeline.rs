@@ -6,27 +6,29 @@ use blockraft_primitives::NodeId;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// Microseconds after the first stage that the node saw; `None` for a stage that it did not see.
+/// The times at which a transaction reached each stage, in microseconds after the first stage that
+/// the node saw. A stage that it did not see is `None`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct StageTimes {
-    /// The node that received the client's request began to process it.
+    /// When the node that received the client's request started to process it.
     pub received: Option<u64>,
     /// When the transaction's `Admit` entry was applied.
     pub admitted: Option<u64>,
-    /// Building of its block began. This and the next four stages are recorded by the builder.
+    /// When the build of the transaction's block started. This and the next four stages are
+    /// recorded by the builder.
     pub begun: Option<u64>,
     /// When the transaction was taken from the pool for a block.
     pub in_block: Option<u64>,
-    /// The block's transactions had run.
+    /// When the block's transactions had been executed.
     pub executed: Option<u64>,
-    /// The block's state root was known.
+    /// When the block's state root had been computed.
     pub rooted: Option<u64>,
-    /// The block was given to Raft.
+    /// When the block was proposed to Raft.
     pub proposed: Option<u64>,
-    /// The node learnt that the block is committed.
+    /// When the node learned that the block is committed.
     pub committed: Option<u64>,
-    /// The block became visible.
+    /// When the block became visible.
     pub applied: Option<u64>,
 }
 
@@ -34,26 +36,26 @@ pub struct StageTimes {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum LocalReason {
-    /// Distribution is switched off.
+    /// Distributed execution is disabled.
     Off,
     /// No other member was ready.
     Alone,
-    /// The block had too little work.
+    /// The block had too little work to distribute.
     Light,
     /// Dispatching was not predicted to save time.
     NoGain,
     /// The builder was no longer the leader.
     Deposed,
-    /// The builder owns the partition of the group's anchor.
+    /// The builder owns the anchor partition of the transaction's conflict group.
     OwnPartition,
     /// The block was split by predicted conflicts, and the transaction was in the builder's share.
     OwnShare,
-    /// The member that it was dispatched to did not respond in time.
+    /// The member that the transaction was dispatched to did not respond in time.
     Late,
-    /// Its first outcome could not be used, usually because of a conflict with an earlier
-    /// transaction.
+    /// The transaction's first outcome could not be used, usually because of a conflict with an
+    /// earlier transaction.
     RunAgain,
-    /// The block had room for it only after the others were dispatched.
+    /// The transaction was added to the block after the others had been dispatched.
     Unplanned,
     /// Only the builder had the block's inputs: a fork's base values, overrides of test methods, or
     /// a parent outside the chain.
@@ -61,21 +63,21 @@ pub enum LocalReason {
     /// The sender is the block's fee recipient, and members of 0.3 in the cluster would read
     /// its balance exactly.
     FeeRecipient,
-    /// A reason of a later release.
+    /// A reason that only a later release knows.
     #[serde(other)]
     Unknown,
 }
 
 impl From<blockraft_scheduler::LocalReason> for LocalReason {
     fn from(reason: blockraft_scheduler::LocalReason) -> Self {
-        use blockraft_scheduler::LocalReason as Planned;
+        use blockraft_scheduler::LocalReason as PlannerReason;
         match reason {
-            Planned::Off => Self::Off,
-            Planned::Alone => Self::Alone,
-            Planned::Light => Self::Light,
-            Planned::NoGain => Self::NoGain,
-            Planned::Deposed => Self::Deposed,
-            Planned::OwnPartition => Self::OwnPartition,
+            PlannerReason::Off => Self::Off,
+            PlannerReason::Alone => Self::Alone,
+            PlannerReason::Light => Self::Light,
+            PlannerReason::NoGain => Self::NoGain,
+            PlannerReason::Deposed => Self::Deposed,
+            PlannerReason::OwnPartition => Self::OwnPartition,
         }
     }
 }
@@ -105,19 +107,20 @@ impl fmt::Display for LocalReason {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct TxTimeline {
-    /// The transaction.
+    /// The transaction hash.
     pub transaction_hash: B256,
-    /// Number of its block.
+    /// Number of the transaction's block.
     pub block_number: u64,
-    /// Hash of its block.
+    /// Hash of the transaction's block.
     pub block_hash: B256,
     /// The transaction's index in the block.
     pub transaction_index: u64,
     /// The reporting node.
     pub node_id: NodeId,
-    /// The node that built the block, which knows how it was made.
+    /// The node that built the block. Only that node knows the details of the build.
     pub builder_id: Option<NodeId>,
-    /// The node whose execution of the transaction counted. Only the builder reports it.
+    /// The node whose execution of the transaction went into the block. Only the builder reports
+    /// it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub executor_id: Option<NodeId>,
     /// Why the builder executed the transaction itself. Only the builder reports it.
@@ -126,10 +129,11 @@ pub struct TxTimeline {
     /// The sender's partition: the first byte of its hashed address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub partition: Option<u8>,
-    /// The MDBX shard that stores that partition, from 0.
+    /// The MDBX shard that stores the sender's partition, counted from 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shard: Option<u64>,
-    /// Number of transactions in its group of predicted conflicts. Only the builder reports it.
+    /// Number of transactions in the transaction's group of predicted conflicts. Only the builder
+    /// reports it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub group_size: Option<u64>,
     /// The partition whose owner was assigned the group. Only the builder reports it.
@@ -150,7 +154,7 @@ pub struct TxTimeline {
     /// Index of the log entry that admitted the transaction.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub admit_log_index: Option<u64>,
-    /// Index of the log entry that holds its block.
+    /// Index of the log entry that holds the transaction's block.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub block_log_index: Option<u64>,
     /// The block's state root, which this node has checked against its own trie.
@@ -158,6 +162,6 @@ pub struct TxTimeline {
     pub state_root: Option<B256>,
     /// The origin of the stage times: microseconds since 1970 on the node's clock.
     pub start_unix_micros: u64,
-    /// The stages.
+    /// The time at which the transaction reached each stage.
     pub stages: StageTimes,
 }

@@ -11,19 +11,19 @@ use serde::{Deserialize, Serialize};
 pub enum TxStatus {
     /// The transaction is in a block.
     Included {
-        /// The block.
+        /// The number of the block that includes the transaction.
         block_number: U64,
     },
-    /// It is in the pool, and waits only for room in a block.
+    /// The transaction is in the pool, and waits only for room in a block.
     Pending,
-    /// It is in the pool, and cannot run yet.
+    /// The transaction is in the pool, but is not executable yet.
     Queued {
-        /// The condition that blocks it.
+        /// The condition that the transaction waits for.
         reason: QueueReason,
     },
     /// A transaction with the same nonce and higher fees took its place.
     Replaced {
-        /// The replacement.
+        /// The hash of the replacement transaction.
         by: B256,
     },
     /// The transaction has left the pool.
@@ -31,7 +31,7 @@ pub enum TxStatus {
         /// The reason for the drop.
         reason: TxDropReason,
     },
-    /// This member has not seen it, or has forgotten why it left the pool.
+    /// This member has not seen the transaction, or has forgotten why it left the pool.
     Unknown,
 }
 
@@ -39,11 +39,11 @@ pub enum TxStatus {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum QueueReason {
-    /// An earlier nonce of its sender is missing.
+    /// An earlier nonce of the transaction's sender is missing.
     NonceGap,
-    /// Its fee cap is below the next block's base fee.
+    /// The transaction's fee cap is below the next block's base fee.
     BaseFee,
-    /// Its blob fee cap is below the next block's blob base fee.
+    /// The transaction's blob fee cap is below the next block's blob base fee.
     BlobFee,
 }
 
@@ -51,21 +51,25 @@ pub enum QueueReason {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum TxDropReason {
-    /// A block used its nonce for another transaction, or for an authorization (EIP-7702).
+    /// A block used the transaction's nonce for another transaction, or for an authorization
+    /// (EIP-7702).
     NonceUsed,
-    /// The sender's balance fell below its cost.
+    /// The sender's balance fell below the transaction's cost.
     InsufficientFunds,
-    /// The pool was nearly full.
+    /// The transaction was evicted because the pool was nearly full.
     Evicted,
-    /// It waited behind a nonce gap for its whole lifetime.
+    /// The transaction waited behind a nonce gap for its whole lifetime.
     Expired,
-    /// No block can hold it any more: a fork, the gas limit or its sender has changed.
+    /// No block can include the transaction any more, because the hardfork, the gas limit or its
+    /// sender's account has changed.
     Invalid,
-    /// The executor failed on it, or its result does not fit into a log entry.
+    /// The executor failed on the transaction, or its result does not fit into a log entry.
     Quarantined,
-    /// A test method removed it, or its block was unwound and the pool did not readmit it.
+    /// A test method removed the transaction, or its block was unwound and the pool did not readmit
+    /// it.
     Removed,
-    /// Its sender was removed from the allowlist of senders, or from that of deployers.
+    /// The transaction's sender was removed from the allowlist of senders, or from that of
+    /// deployers.
     NotAuthorized,
 }
 

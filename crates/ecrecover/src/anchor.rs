@@ -8,12 +8,12 @@ use secp256k1::{PublicKey, SECP256K1, SecretKey};
 /// that hits one of its multiples along the way falls back to libsecp256k1. Such signatures can be
 /// crafted by anyone who knows the anchor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Anchor {
+pub(crate) struct AccumulatorAnchor {
     pub(crate) start: [U256; 2],
     pub(crate) end: [U256; 2],
 }
 
-impl Anchor {
+impl AccumulatorAnchor {
     /// Derives an anchor from a seed.
     pub(crate) fn new(seed: B256) -> Self {
         // `start` is non-zero modulo the prime order, and so is its product with a power of two.

@@ -16,25 +16,26 @@ mod points;
 mod table;
 
 use crate::{
-    anchor::Anchor,
-    outcome::{Outcome, Task},
+    anchor::AccumulatorAnchor,
+    recovery_task::{KeyRecoveryOutcome, KeyRecoveryTask},
 };
 use std::arch::x86_64::{__m256i, _mm256_loadu_si256, _mm256_storeu_si256};
 
-/// Proof that the processor has AVX2, with the tables of all batches.
+/// The AVX2 implementation of key recovery, with its precomputed tables. A value exists only if the
+/// processor has AVX2.
 #[derive(Debug)]
-pub(crate) struct Lanes(batch::Constants);
+pub(crate) struct SimdRecoverer(batch::Constants);
 
-impl Lanes {
+impl SimdRecoverer {
     /// Builds the tables. Returns `None` on a processor without AVX2.
-    pub(crate) fn new(anchor: Anchor) -> Option<Self> {
-        let has_lanes = std::arch::is_x86_feature_detected!("avx2");
-        has_lanes.then(|| Self(batch::Constants { base: base::entries(), anchor }))
+    pub(crate) fn new(anchor: AccumulatorAnchor) -> Option<Self> {
+        let has_avx2 = std::arch::is_x86_feature_detected!("avx2");
+        has_avx2.then(|| Self(batch::Constants { base: base::entries(), anchor }))
     }
 
     /// Returns the outcome of each task, or `None` if an inverse does not exist, which provably
     /// cannot happen.
-    pub(crate) fn recover(&self, tasks: &[Task]) -> Option<Vec<Outcome>> {
+    pub(crate) fn recover(&self, tasks: &[KeyRecoveryTask]) -> Option<Vec<KeyRecoveryOutcome>> {
         // SAFETY: `Self` is constructed only if the processor has AVX2, which is the function's
         // only requirement.
         unsafe { batch::recover(&self.0, tasks) }
@@ -66,7 +67,8 @@ mod tests {
             println!("no AVX2 here: lanes are not used and not tested");
             return;
         }
-        // SAFETY: the processor has AVX2, as just asked; nothing else is asked of the caller.
+        // SAFETY: the processor has AVX2, as just detected, which is the functions' only
+        // requirement.
         unsafe {
             extremes::products_are_right();
             extremes::roots_and_inverses_are_right();

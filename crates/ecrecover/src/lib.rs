@@ -10,7 +10,7 @@
 //!
 //! **Invariants**: every result equals libsecp256k1's, bit for bit, whatever the signature, the
 //! processor and the seed. No number in the lanes overflows its word, however often a formula is
-//! repeated (`lanes/bounds.rs`). The only unsafe code is in `lanes.rs`.
+//! repeated (`lanes/overflow_proof.rs`). The only unsafe code is in `lanes.rs`.
 //!
 //! **Terms**: R is the point whose x coordinate a signature gives; its key is `u1 G + u2 R` with
 //! `u1 = -hash / r` and `u2 = s / r`; an *exceptional* lane hit an addition that the formulas
@@ -20,13 +20,13 @@ mod anchor;
 #[cfg(all(target_arch = "x86_64", not(portable)))]
 mod lanes;
 #[cfg(not(all(target_arch = "x86_64", not(portable))))]
-#[path = "no_lanes.rs"]
+#[path = "portable.rs"]
 mod lanes;
 mod modular;
-mod outcome;
 #[cfg(all(target_arch = "x86_64", not(portable)))]
 mod prime;
 mod recoverer;
+mod recovery_task;
 mod scalar;
 mod self_test;
 mod signed;

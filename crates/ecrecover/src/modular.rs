@@ -25,7 +25,7 @@ impl Modulus {
         Self { number, inverse: inverse.wrapping_neg() }
     }
 
-    /// `a b / 2^256`, for numbers below the modulus.
+    /// Returns the Montgomery product `a b / 2^256`, for numbers below the modulus.
     pub(crate) fn times(&self, a: U256, b: U256) -> U256 {
         a.mul_redc(b, self.number, self.inverse)
     }

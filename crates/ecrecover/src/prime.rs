@@ -5,14 +5,14 @@ use alloy_primitives::{U256, uint};
 
 pub(crate) use crate::signed::PRIME;
 
-/// The modulus p, for single products.
+/// The field prime p as a Montgomery modulus, for arithmetic without SIMD.
 pub(crate) const FIELD: Modulus = Modulus::new(PRIME);
 
 /// A cube root of one: `lambda (x, y) = (BETA x, y)` for every point.
 pub(crate) const BETA: U256 =
     uint!(0x7ae96a2b657c07106e64479eac3434e99cf0497512f58995c1396c28719501ee_U256);
 
-/// x and y of the generator of the curve's group.
+/// The x and y coordinates of the secp256k1 generator G.
 pub(crate) const GENERATOR: [U256; 2] = [
     uint!(0x79be667ef9dcbbac55a06295ce870b07029bfcdb2dce28d959f2815b16f81798_U256),
     uint!(0x483ada7726a3c4655da4fbfc0e1108a8fd17b448a68554199c47d08ffb10d4b8_U256),
@@ -20,6 +20,7 @@ pub(crate) const GENERATOR: [U256; 2] = [
 
 /// Bits per limb, except for the last one.
 const LIMB_BITS: usize = 29;
+/// Bits in the last, most significant limb.
 const TOP_BITS: usize = 24;
 
 /// Splits a number into limbs, least significant first.

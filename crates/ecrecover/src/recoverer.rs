@@ -2,9 +2,9 @@
 
 use crate::{
     SignedHash,
-    anchor::Anchor,
-    lanes::Lanes,
-    outcome::{Outcome, Task},
+    anchor::AccumulatorAnchor,
+    lanes::SimdRecoverer,
+    recovery_task::{KeyRecoveryOutcome, KeyRecoveryTask},
     scalar::{GROUP, Halves, ORDER},
     self_test,
 };
@@ -25,7 +25,7 @@ const BATCH_LEN_MAX: usize = 64;
 /// It is not constant-time, so it must not be used with secrets.
 #[derive(Debug)]
 pub struct Recoverer {
-    lanes: Option<Lanes>,
+    lanes: Option<SimdRecoverer>,
     has_failed: bool,
 }
 
@@ -36,12 +36,13 @@ impl Recoverer {
     /// Results do not depend on the seed. A random seed prevents attackers from crafting signatures
     /// that take the slow path.
     pub fn new(seed: B256) -> Self {
-        let lanes = Lanes::new(Anchor::new(seed));
-        let has_failed = lanes.as_ref().is_some_and(|lanes| !self_test::passes(lanes));
-        Self { lanes: lanes.filter(|_| !has_failed), has_failed }
+        let simd = SimdRecoverer::new(AccumulatorAnchor::new(seed));
+        let has_failed =
+            simd.as_ref().is_some_and(|simd| !self_test::passes(|signed| recover(simd, signed)));
+        Self { lanes: simd.filter(|_| !has_failed), has_failed }
     }
 
-    /// Whether batches are recovered in lanes, and not one by one.
+    /// Returns whether batches are recovered with SIMD instead of one signature at a time.
     pub fn has_lanes(&self) -> bool {
         self.lanes.is_some()
     }
@@ -51,20 +52,20 @@ impl Recoverer {
         self.has_failed
     }
 
-    /// The public key of each signature, x before y; `None` where there is none.
+    /// Recovers the public key (x, then y) of each signature; `None` for an invalid signature.
     pub fn keys(&self, signed: &[SignedHash]) -> Vec<Option<B512>> {
         match &self.lanes {
-            Some(lanes) if signed.len() >= BATCH_LEN_MIN => {
+            Some(simd) if signed.len() >= BATCH_LEN_MIN => {
                 // Split into batches of similar size, each a multiple of four.
                 let count = signed.len().div_ceil(BATCH_LEN_MAX);
                 let len = signed.len().div_ceil(count).next_multiple_of(4);
-                signed.chunks(len).flat_map(|signed| recover(lanes, signed)).collect()
+                signed.chunks(len).flat_map(|signed| recover(simd, signed)).collect()
             }
             _ => signed.iter().map(SignedHash::recover).collect(),
         }
     }
 
-    /// The address of each signature's key; `None` where there is none.
+    /// Recovers the signer's address of each signature; `None` for an invalid signature.
     pub fn addresses(&self, signed: &[SignedHash]) -> Vec<Option<Address>> {
         let keys = self.keys(signed);
         let mut hashes: Vec<(&B512, B256)> =
@@ -75,45 +76,47 @@ impl Recoverer {
     }
 }
 
-/// The keys of one batch.
-pub(crate) fn recover(lanes: &Lanes, signed: &[SignedHash]) -> Vec<Option<B512>> {
+/// Recovers the public keys of one batch with SIMD, falling back to libsecp256k1 for exceptional
+/// signatures.
+fn recover(simd: &SimdRecoverer, signed: &[SignedHash]) -> Vec<Option<B512>> {
     let mut keys = vec![None; signed.len()];
-    let (places, tasks) = tasks(signed);
-    let outcomes = lanes.recover(&tasks);
-    let exceptional = || vec![Outcome::Exceptional; tasks.len()];
-    for (place, outcome) in places.into_iter().zip(outcomes.unwrap_or_else(exceptional)) {
-        keys[place] = match outcome {
-            Outcome::Key(x, y) => {
+    let (indices, tasks) = tasks(signed);
+    let outcomes = simd.recover(&tasks);
+    let exceptional = || vec![KeyRecoveryOutcome::Exceptional; tasks.len()];
+    for (index, outcome) in indices.into_iter().zip(outcomes.unwrap_or_else(exceptional)) {
+        keys[index] = match outcome {
+            KeyRecoveryOutcome::Key(x, y) => {
                 let key = [x, y].map(|number| number.to_be_bytes::<32>());
                 Some(B512::from_slice(key.as_flattened()))
             }
-            Outcome::NoKey => None,
-            Outcome::Exceptional => signed[place].recover(),
+            KeyRecoveryOutcome::NoKey => None,
+            KeyRecoveryOutcome::Exceptional => signed[index].recover(),
         };
     }
     keys
 }
 
-/// The tasks for the lanes and the indices of their signatures; the others have no key.
-fn tasks(signed: &[SignedHash]) -> (Vec<usize>, Vec<Task>) {
+/// Returns the indices of the signatures whose values are in range, and a recovery task for each.
+/// The other signatures have no key.
+fn tasks(signed: &[SignedHash]) -> (Vec<usize>, Vec<KeyRecoveryTask>) {
     let points = signed.iter().enumerate();
-    let (places, points): (Vec<usize>, Vec<U256>) =
-        points.filter_map(|(place, signed)| Some((place, signed.x()?))).unzip();
-    let r: Vec<U256> = places.iter().map(|place| signed[*place].r).collect();
+    let (indices, points): (Vec<usize>, Vec<U256>) =
+        points.filter_map(|(index, signed)| Some((index, signed.x()?))).unzip();
+    let r: Vec<U256> = indices.iter().map(|index| signed[*index].r).collect();
     let inverses = GROUP.invert_all(&r).expect("n is prime, and r from 1 to n - 1");
-    let task = |((place, x), inverse): ((&usize, U256), U256)| {
-        let SignedHash { s, recovery_id, hash, .. } = signed[*place];
+    let task = |((index, x), inverse): ((&usize, U256), U256)| {
+        let SignedHash { s, recovery_id, hash, .. } = signed[*index];
         let hash = U256::from_be_bytes(hash.0).reduce_mod(ORDER);
         let minus_hash = if hash.is_zero() { hash } else { ORDER - hash };
-        Task {
+        KeyRecoveryTask {
             x,
             is_odd: recovery_id & 1 == 1,
             windows: Halves::of(GROUP.times(minus_hash, inverse)).windows(),
             digits: Halves::of(GROUP.times(s, inverse)).digits(),
         }
     };
-    let tasks = places.iter().zip(points).zip(inverses).map(task).collect();
-    (places, tasks)
+    let tasks = indices.iter().zip(points).zip(inverses).map(task).collect();
+    (indices, tasks)
 }
 
 #[cfg(test)]
@@ -122,8 +125,8 @@ mod tests {
     use alloy_primitives::{hex, uint};
     use serde_json::Value;
 
-    /// The anchor that the vectors were made to meet.
-    const ANCHOR: Anchor = Anchor {
+    /// The anchor for which the test vectors were crafted to cause exceptional additions.
+    const ANCHOR: AccumulatorAnchor = AccumulatorAnchor {
         start: [
             uint!(0x86217ddd188a0c210b25a07ae4d203852b3369098d3512aad8da599692d56ede_U256),
             uint!(0xaf35e9938cacfdb2ad4bec98eb5ac61b54c4eb8a158bf003abcb6a05833ee4d6_U256),
@@ -167,7 +170,7 @@ mod tests {
     #[test]
     fn test_vectors_recover_the_correct_key_in_every_simd_lane() {
         let vectors = vectors();
-        let recoverer = Recoverer { lanes: Lanes::new(ANCHOR), has_failed: false };
+        let recoverer = Recoverer { lanes: SimdRecoverer::new(ANCHOR), has_failed: false };
         for round in 0..4 {
             let mut signed: Vec<SignedHash> = vectors.iter().map(|vector| vector.signed).collect();
             signed.rotate_left(round);
@@ -184,11 +187,11 @@ mod tests {
 
     #[test]
     fn exceptional_point_additions_are_detected_in_simd_lanes() {
-        let Some(lanes) = Lanes::new(ANCHOR) else { return };
+        let Some(simd) = SimdRecoverer::new(ANCHOR) else { return };
         for Vector { name, signed, is_exceptional, .. } in vectors() {
             let (_, tasks) = tasks(&[signed]);
-            let outcomes = lanes.recover(&tasks).unwrap();
-            let got = outcomes.contains(&Outcome::Exceptional);
+            let outcomes = simd.recover(&tasks).unwrap();
+            let got = outcomes.contains(&KeyRecoveryOutcome::Exceptional);
             assert_eq!(got, is_exceptional, "{name}");
         }
     }

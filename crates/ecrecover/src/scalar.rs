@@ -4,7 +4,7 @@
 use crate::modular::Modulus;
 use alloy_primitives::{U256, U512, uint};
 
-/// The order n of the group.
+/// The order n of the secp256k1 group.
 pub(crate) const ORDER: U256 =
     uint!(0xfffffffffffffffffffffffffffffffebaaedce6af48a03bbfd25e8cd0364141_U256);
 
@@ -21,18 +21,18 @@ const A2: U256 = uint!(0x114ca50f7a8e2f3f657c1108d9d44cfd8_U256);
 const G1: U256 = uint!(0x3086d221a7d46bcde86c90e49284eb153daa8a1471e8ca7fe893209a45dbb031_U256);
 const G2: U256 = uint!(0xe4437ed6010e88286f547fa90abfe4c4221208ac9df506c61571b4ae8ac47f71_U256);
 
-/// Bits of a window. Wider ones need fewer additions, and a larger table of multiples of the
-/// generator, which has to stay in the second-level cache of a busy node.
+/// Width of a scalar window in bits. Wider windows need fewer additions, and a larger table of
+/// multiples of the generator, which has to stay in the second-level cache of a busy node.
 pub(crate) const WINDOW_BITS: usize = 11;
 
 /// Number of windows per half. The last one holds the few remaining bits.
 pub(crate) const WINDOWS: usize = 12;
 
-/// Digits of a scalar to the base 8.
+/// Number of base-8 digits in a recoded scalar.
 pub(crate) const DIGITS: usize = 43;
 
-/// The halves of a scalar `a + b lambda`, in two's complement: they have up to 129 bits, the sign
-/// included.
+/// The GLV decomposition of a scalar as `a + b lambda`. Both halves are in two's complement, and
+/// have up to 129 bits, the sign included.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Halves {
     a: U256,
@@ -49,8 +49,8 @@ impl Halves {
         Self { a, b }
     }
 
-    /// Signed windows of both halves, least significant first, from `-2^(WINDOW_BITS - 1)` to
-    /// `2^(WINDOW_BITS - 1)`.
+    /// Returns the signed windows of both halves, least significant first, from
+    /// `-2^(WINDOW_BITS - 1)` to `2^(WINDOW_BITS - 1)`.
     pub(crate) fn windows(self) -> [[i16; WINDOWS]; 2] {
         [self.a, self.b].map(|half| {
             let first = window(half.as_limbs()[0]);
@@ -65,25 +65,25 @@ impl Halves {
         })
     }
 
-    /// The digits of `a + b ω` to the base 8, least significant first, each as its index in
+    /// Returns the base-8 digits of `a + b ω`, least significant first, each as its index in
     /// [`DIGIT_TABLE`].
     ///
     /// # Panics
     /// Panics if a remainder is left, which provably cannot happen for a scalar below n.
     pub(crate) fn digits(self) -> [u8; DIGITS] {
         let first = place(self.a.as_limbs()[0], self.b.as_limbs()[0]);
-        let mut places = [first; DIGITS];
+        let mut indices = [first; DIGITS];
         let digit = &DIGIT_TABLE[usize::from(first)];
         let mut a = divide(self.a, digit.a.into(), 3);
         let mut b = divide(self.b, digit.b.into(), 3);
-        for next in &mut places[1..] {
+        for next in &mut indices[1..] {
             *next = place(a as u64, b as u64);
             let digit = &DIGIT_TABLE[usize::from(*next)];
             a = (a - i128::from(digit.a)) >> 3;
             b = (b - i128::from(digit.b)) >> 3;
         }
         assert_eq!((a, b), (0, 0), "the digits of a scalar add up to it");
-        places
+        indices
     }
 }
 
@@ -95,13 +95,13 @@ fn multiply_high(scalar: U256, factor: U256) -> U256 {
     U256::from(quotient + u128::from(below >> 63))
 }
 
-/// The signed number with these low bits that is nearest to zero.
+/// Returns the signed window for the low bits of `bits`: the congruent value nearest to zero.
 fn window(bits: u64) -> i16 {
     let value = (bits % (1 << WINDOW_BITS)) as i16;
     if value > 1 << (WINDOW_BITS - 1) { value - (1 << WINDOW_BITS) } else { value }
 }
 
-/// `(half - digit) / 2^bits`: exact, and short enough for 128 bits.
+/// Returns `(half - digit) / 2^bits`. The division is exact, and the result fits in 128 bits.
 fn divide(half: U256, digit: i64, bits: usize) -> i128 {
     let size = U256::from(digit.unsigned_abs());
     let rest = if digit < 0 { half.wrapping_add(size) } else { half.wrapping_sub(size) };
@@ -109,9 +109,10 @@ fn divide(half: U256, digit: i64, bits: usize) -> i128 {
     ((u128::from(high) << 64) | u128::from(low)) as i128
 }
 
-/// A digit `a + b ω`, ω a cube root of one. Multiplying a point by 1, ω, ω² or their negatives is
-/// nearly free, so the 63 digits need 11 stored points ("Symmetric Digit Sets for Elliptic Curve
-/// Scalar Multiplication without Precomputation", IACR ePrint 2013/705).
+/// A digit `a + b ω` of a recoded scalar, where ω is a cube root of one. Multiplying a point by 1,
+/// ω, ω² or their negatives is nearly free, so the 63 digits need 11 stored points ("Symmetric
+/// Digit Sets for Elliptic Curve Scalar Multiplication without Precomputation", IACR ePrint
+/// 2013/705).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Digit {
     a: i8,
@@ -123,7 +124,7 @@ pub(crate) struct Digit {
     pub(crate) is_negative: bool,
 }
 
-/// The multiples `a + b ω` of a point that are stored.
+/// The multiples `a + b ω` of a point that are precomputed in its lookup table.
 pub(crate) const STORED: [(i8, i8); 11] =
     [(1, 0), (2, 0), (2, 1), (3, 0), (4, 0), (3, 1), (3, 2), (4, 2), (4, 1), (4, 3), (5, 2)];
 
@@ -169,13 +170,13 @@ mod tests {
     const LAMBDA: U256 =
         uint!(0x5363ad4cc05c30e0a5261c028812645a122e22ea20816678df02967c1b23bd72_U256);
 
-    /// A small signed number modulo n.
+    /// Reduces a small signed number modulo n.
     fn modulo_n(value: i64) -> U256 {
         let size = U256::from(value.unsigned_abs());
         if value < 0 { ORDER - size } else { size }
     }
 
-    /// `sum of digits * base^i`, the first digit being the least.
+    /// Returns the sum of `digit * base^i` modulo n, with the least significant digit first.
     fn add_up(base: u64, digits: impl DoubleEndedIterator<Item = U256>) -> U256 {
         digits.rev().fold(U256::ZERO, |sum, digit| {
             sum.mul_mod(U256::from(base), ORDER).add_mod(digit, ORDER)
@@ -191,14 +192,14 @@ mod tests {
         assert_eq!(a.add_mod(b.mul_mod(LAMBDA, ORDER), ORDER), scalar, "windows of {scalar}");
 
         let digits = halves.digits();
-        let value = |place: &u8| {
-            let digit = &DIGIT_TABLE[usize::from(*place)];
+        let value = |index: &u8| {
+            let digit = &DIGIT_TABLE[usize::from(*index)];
             let (a, b) = STORED[usize::from(digit.stored)];
             let factor =
                 [U256::ONE, LAMBDA, LAMBDA.mul_mod(LAMBDA, ORDER)][usize::from(digit.lambda_power)];
             let stored =
                 modulo_n(b.into()).mul_mod(LAMBDA, ORDER).add_mod(modulo_n(a.into()), ORDER);
-            let value = if *place == 0 { U256::ZERO } else { stored.mul_mod(factor, ORDER) };
+            let value = if *index == 0 { U256::ZERO } else { stored.mul_mod(factor, ORDER) };
             if digit.is_negative { ORDER - value } else { value }
         };
         assert_eq!(add_up(8, digits.iter().map(value)), scalar, "digits of {scalar}");
@@ -207,7 +208,7 @@ mod tests {
     #[test]
     fn recoded_digits_sum_to_the_original_scalar() {
         let one = U256::ONE;
-        // The greatest halves that there are, with either sign.
+        // The largest possible halves, with either sign.
         let corner = |a: U256, b: U256| a.add_mod(b.mul_mod(LAMBDA, ORDER), ORDER);
         let a = (A1 + A2) >> 1;
         let b = (M1 - A1) >> 1;

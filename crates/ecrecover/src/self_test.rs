@@ -1,9 +1,9 @@
 //! The self-test that the SIMD implementation must pass before it is used.
 
-use crate::{SignedHash, lanes::Lanes, recoverer::recover};
+use crate::SignedHash;
 use alloy_primitives::{B512, b256, b512, uint};
 
-/// Signatures, and their keys by libsecp256k1.
+/// Test signatures, each with the public key that libsecp256k1 recovers.
 const VECTORS: [(SignedHash, Option<B512>); 6] = [
     // Signature with low s, recovery id 0.
     (
@@ -77,12 +77,12 @@ const VECTORS: [(SignedHash, Option<B512>); 6] = [
     ),
 ];
 
-/// Whether the lanes recover the right keys, each in every lane.
-pub(crate) fn passes(lanes: &Lanes) -> bool {
+/// Returns whether `recover_keys` recovers the right key for every test vector in every SIMD lane.
+pub(crate) fn passes(recover_keys: impl Fn(&[SignedHash]) -> Vec<Option<B512>>) -> bool {
     (0..4).all(|round| {
         let mut vectors = VECTORS;
         vectors.rotate_left(round);
-        let keys = recover(lanes, &vectors.map(|(signed, _)| signed));
+        let keys = recover_keys(&vectors.map(|(signed, _)| signed));
         keys == vectors.map(|(_, key)| key)
     })
 }

@@ -16,7 +16,7 @@ pub(crate) const PRIME: U256 =
 pub struct SignedHash {
     /// The x coordinate of the signature's point, modulo the order of the group.
     pub r: U256,
-    /// The signature's other half. High values are accepted here; Ethereum refuses them for
+    /// The signature's scalar `s`. High values are accepted here; Ethereum rejects them for
     /// transactions (EIP-2).
     pub s: U256,
     /// Selects one of up to four points for `r`: bit 0 means that y is odd, and bit 1 that x is `r`
@@ -27,7 +27,7 @@ pub struct SignedHash {
 }
 
 impl SignedHash {
-    /// Converts an Ethereum signature.
+    /// Pairs an Ethereum signature with the hash that it signs.
     pub fn new(signature: &Signature, hash: B256) -> Self {
         let r = signature.r();
         let s = signature.s();
@@ -35,7 +35,8 @@ impl SignedHash {
         Self { r, s, recovery_id, hash }
     }
 
-    /// The public key, x before y, as libsecp256k1 recovers it; `None` if there is none.
+    /// Recovers the public key (x, then y) with libsecp256k1. Returns `None` if the signature is
+    /// invalid.
     pub fn recover(&self) -> Option<B512> {
         let id = RecoveryId::try_from(i32::from(self.recovery_id)).ok()?;
         let bytes = [self.r, self.s].map(|number| number.to_be_bytes::<32>());
@@ -44,8 +45,8 @@ impl SignedHash {
         Some(B512::from_slice(&key.serialize_uncompressed()[1..]))
     }
 
-    /// The x coordinate of the signature's point, if the numbers are in range. There may still be
-    /// no such point.
+    /// Returns the x coordinate of the signature's point R, if `r`, `s` and the recovery id are in
+    /// range. The curve may still have no such point.
     pub(crate) fn x(&self) -> Option<U256> {
         let is_scalar = |number: U256| !number.is_zero() && number < ORDER;
         if !is_scalar(self.r) || !is_scalar(self.s) {

@@ -1,5 +1,5 @@
-//! Block-level execution: transaction selection, header fields, and the serial and access-list
-//! execution paths.
+//! Block-level execution: transaction selection, header fields, and execution that is serial,
+//! optimistically parallel, or guided by a block access list.
 
 pub(crate) mod build;
 pub(crate) mod execute;

@@ -2,6 +2,7 @@
 
 pub(crate) mod access_list;
 pub(crate) mod balances;
+pub(crate) mod block_instructions;
 pub(crate) mod codes;
 pub(crate) mod coinbase;
 pub(crate) mod collision;

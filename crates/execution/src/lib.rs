@@ -5,9 +5,9 @@
 //!
 //! **Public API**: [`execute`] runs an existing block and [`build()`] builds one from ordered
 //! candidates, both with [`ExecutionOptions`]. [`execute_share`] runs part of a block for another
-//! member, and [`execute_prefix`] its beginning while senders are recovered. [`execute_block`] and
-//! [`build_block`] use one thread, and [`execute_listed`] uses a block access list. [`evm_env`] and
-//! [`StateDatabase`] serve read-only calls (`eth_call`).
+//! member, and [`execute_prefix`] runs its first transactions while later senders are recovered.
+//! [`execute_block`] and [`build_block`] use one thread, and [`execute_listed`] uses a block access
+//! list. [`evm_env`] and [`StateDatabase`] serve read-only calls (`eth_call`).
 //!
 //! **Invariants**: pure: no clock, no randomness, no file, no await. Without a [`Deadline`], the
 //! same parent state, attributes and candidates give the same block, bit for bit, on any number of
@@ -42,8 +42,8 @@ pub use block::{
 };
 pub use evm::{
     access_list::AccessListBuilder,
+    block_instructions::with_block_instructions,
     codes::CodeCache,
-    coinbase::with_block_instructions,
     database::{DatabaseError, StateDatabase},
     env::{BlockAttributes, evm_env, next_header},
     error::{ExecutionError, HeaderMismatch},

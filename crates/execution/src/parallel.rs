@@ -52,7 +52,7 @@ const TXS_PER_WORKER_MIN: usize = 16;
 /// Sampling interval, in transactions, for estimating how many accounts they touch.
 const SAMPLED_EVERY: usize = 8;
 
-/// Gas of the transactions whose receipts are hashed together.
+/// Minimum gas used by the transactions whose receipts are hashed together as one chunk.
 const CHUNK_GAS: u64 = 4_000_000;
 
 /// Returns the number of workers worth starting for `tx_count` transactions.
@@ -60,9 +60,9 @@ pub(crate) fn worker_count(tx_count: usize, threads: usize) -> usize {
     threads.min(tx_count / TXS_PER_WORKER_MIN).max(1)
 }
 
-/// Number of transactions run serially after workers first detect a dependency chain, and its
-/// growth factor on each repeat.
+/// Number of transactions run serially after workers first detect a dependency chain.
 const CHAIN_LEN_MIN: usize = 64;
+/// Factor by which the serial run grows each time that workers detect another dependency chain.
 const CHAIN_LEN_GROWTH: usize = 4;
 
 /// Execution may restart serially only within the first `1 / CHAIN_EARLY_PART` of a block.
@@ -87,14 +87,14 @@ pub(crate) fn run_transactions<'s>(
     state: &mut CommitState<'s>,
     threads: usize,
 ) -> Result<bool, DatabaseError> {
-    let mut chain_len = CHAIN_LEN_MIN;
+    let mut serial_run_len = CHAIN_LEN_MIN;
     while threads > 1 && !committer.is_finished() && !state.needs_serial() {
         let mut tasks = committer.commit(state, MissingOutcome::Wait);
-        let mut missing = committer.missing();
-        let workers = worker_count(missing.len(), threads);
+        let mut unexecuted = committer.missing();
+        let workers = worker_count(unexecuted.len(), threads);
         if workers < 2 {
-            // The committer runs so few itself.
-            committer.add(missing.drain(..).map(|index| (index, None)).collect());
+            // Too few transactions remain for workers, so the committer runs them.
+            committer.add(unexecuted.drain(..).map(|index| (index, None)).collect());
             if tasks.is_empty() {
                 tasks = committer.commit(state, MissingOutcome::Wait);
             }
@@ -104,20 +104,28 @@ pub(crate) fn run_transactions<'s>(
         }
         // A candidate of a block being built may never be reached, so it is not started early.
         if committer.progress.selection.is_none() {
-            let long = take_long(committer.transactions, &mut missing);
-            tasks.extend(long.into_iter().map(Task::on_parent));
+            let long_txs = take_long(committer.transactions, &mut unexecuted);
+            tasks.extend(long_txs.into_iter().map(Task::on_parent));
         }
         committer.start_workers();
-        let written = if missing.is_empty() { Writes::default() } else { state.writes_so_far()? };
-        let started = workers.max(tasks.len()).min(threads);
-        let tasks = TaskQueue { tasks: tasks.into(), idle: threads - started };
-        let parallel =
-            ParallelRun::new(parent, committer, state, &written, (missing, started), tasks);
+        let committed_writes =
+            if unexecuted.is_empty() { Writes::default() } else { state.writes_so_far()? };
+        let started_count = workers.max(tasks.len()).min(threads);
+        let tasks = TaskQueue { tasks: tasks.into(), idle: threads - started_count };
+        let round = ParallelRun::new(
+            parent,
+            committer,
+            state,
+            &committed_writes,
+            unexecuted,
+            started_count,
+            tasks,
+        );
         rayon::scope(|scope| {
-            (1..started).for_each(|worker| parallel.spawn(scope, Some(worker)));
-            parallel.work(Some(0), &|| parallel.spawn(scope, None));
+            (1..started_count).for_each(|worker| round.spawn(scope, Some(worker)));
+            round.work(Some(0), &|| round.spawn(scope, None));
         });
-        parallel.finish();
+        round.finish();
         if !committer.is_chain() {
             break;
         }
@@ -127,26 +135,27 @@ pub(crate) fn run_transactions<'s>(
         if may_restart && call_one_account(&transactions[progress.index..]) {
             return Ok(false);
         }
-        committer.commit(state, MissingOutcome::RunBelow(committer.progress.index + chain_len));
-        chain_len *= CHAIN_LEN_GROWTH;
+        committer
+            .commit(state, MissingOutcome::RunBelow(committer.progress.index + serial_run_len));
+        serial_run_len *= CHAIN_LEN_GROWTH;
     }
     committer.commit(state, MissingOutcome::RunBelow(usize::MAX));
     Ok(true)
 }
 
-/// Whether at least three quarters of the gas is for calls of the same account.
+/// Returns whether at least three quarters of the gas is for calls of the same account.
 fn call_one_account(transactions: &[Transaction]) -> bool {
-    let mut called = AddressMap::<u64>::default();
-    let mut all = 0_u64;
+    let mut gas_by_recipient = AddressMap::<u64>::default();
+    let mut total_gas = 0_u64;
     for tx in transactions {
         let gas_limit = tx.gas_limit();
-        all = all.saturating_add(gas_limit);
+        total_gas = total_gas.saturating_add(gas_limit);
         if let Some(to) = tx.to() {
-            let gas = called.entry(to).or_default();
+            let gas = gas_by_recipient.entry(to).or_default();
             *gas = gas.saturating_add(gas_limit);
         }
     }
-    called.into_values().max().is_some_and(|most| most >= all - all / 4)
+    gas_by_recipient.into_values().max().is_some_and(|gas_max| gas_max >= total_gas - total_gas / 4)
 }
 
 /// One round of optimistic parallel execution, shared by its workers.
@@ -168,8 +177,8 @@ struct ParallelRun<'a, 'b, 's> {
     is_over: AtomicBool,
 }
 
-/// Tasks that wait for a worker. They go before the assigned transactions, because the committer
-/// needs them sooner.
+/// Tasks that wait for a worker. They take priority over the assigned transactions, because the
+/// committer needs them sooner.
 struct TaskQueue {
     tasks: VecDeque<Task>,
     /// Number of threads that the block may use and that have no worker.
@@ -183,13 +192,14 @@ struct Commit<'a, 'b, 's> {
 }
 
 impl<'a, 'b, 's> ParallelRun<'a, 'b, 's> {
-    /// Assigns the transactions at these indices to that many workers.
+    /// Creates a round that assigns the transactions at `indices` to `workers` workers.
     fn new(
         parent: &'a ParentState<'s>,
         committer: &'a mut Committer<'b>,
         state: &'a mut CommitState<'s>,
-        written: &'a Writes,
-        (indices, workers): (Vec<usize>, usize),
+        committed_writes: &'a Writes,
+        indices: Vec<usize>,
+        workers: usize,
         tasks: TaskQueue,
     ) -> Self {
         let Committer { transactions, env, planned_threads, .. } = *committer;
@@ -203,7 +213,7 @@ impl<'a, 'b, 's> ParallelRun<'a, 'b, 's> {
             transactions,
             env,
             watchdog: committer.watchdog.clone(),
-            written,
+            written: committed_writes,
             account_count,
             assigner: Mutex::new(assigner),
             finished: Mutex::default(),
@@ -235,20 +245,20 @@ impl<'a, 'b, 's> ParallelRun<'a, 'b, 's> {
         );
         let mut runner = Worker::new(executor);
         let mut batch = Vec::new();
-        let mut hot = Vec::new();
+        let mut hot_calls = Vec::new();
         let mut outcomes = Vec::new();
-        let is_over = || self.is_over.load(Relaxed);
-        while !is_over() {
+        let should_stop = || self.is_over.load(Relaxed);
+        while !should_stop() {
             let task = lock(&self.tasks).tasks.pop_front();
             if let Some(task) = task {
                 self.run_task(&task, &mut runner, &mut outcomes);
             } else {
                 batch.clear();
                 if let Some(worker) = worker {
-                    lock(&self.assigner).take(worker, &mut batch, &mut hot);
+                    lock(&self.assigner).take(worker, &mut batch, &mut hot_calls);
                 }
-                outcomes.extend(hot.drain(..).map(|index| (index, None)));
-                runner.run(self.transactions, &batch, &mut outcomes, is_over);
+                outcomes.extend(hot_calls.drain(..).map(|index| (index, None)));
+                runner.run(self.transactions, &batch, &mut outcomes, should_stop);
             }
             if outcomes.is_empty() {
                 self.hash_receipts(0);
@@ -309,9 +319,9 @@ impl<'a, 'b, 's> ParallelRun<'a, 'b, 's> {
             committer.add(take(&mut *lock(&self.finished)));
             while self.publish(committer.commit(state, MissingOutcome::Wait), spawn) {}
             committer.limit_speculation(state);
-            let hot = committer.take_hot_contracts();
-            if !hot.is_empty() {
-                lock(&self.assigner).add_hot_contracts(hot);
+            let hot_contracts = committer.take_hot_contracts();
+            if !hot_contracts.is_empty() {
+                lock(&self.assigner).add_hot_contracts(hot_contracts);
             }
             if committer.is_finished() || state.needs_serial() || committer.is_chain() {
                 self.is_over.store(true, Relaxed);
@@ -325,15 +335,15 @@ impl<'a, 'b, 's> ParallelRun<'a, 'b, 's> {
             return false;
         }
         let mut queue = lock(&self.tasks);
-        let started = queue.idle.min(tasks.len());
-        queue.idle -= started;
+        let started_count = queue.idle.min(tasks.len());
+        queue.idle -= started_count;
         queue.tasks.extend(tasks);
         drop(queue);
-        (0..started).for_each(|_| spawn());
+        (0..started_count).for_each(|_| spawn());
         true
     }
 
-    /// Hashes committed receipts, if their transactions used at least `gas_min`.
+    /// Hashes committed receipts, if their transactions used at least `gas_min` gas.
     fn hash_receipts(&self, gas_min: u64) {
         let next_chunk = |mut commit: MutexGuard<'_, Commit<'_, '_, '_>>| {
             let Committer { transactions, progress, .. } = &mut *commit.committer;
@@ -345,7 +355,8 @@ impl<'a, 'b, 's> ParallelRun<'a, 'b, 's> {
         }
     }
 
-    /// Commits the outcomes that remain after the workers have stopped.
+    /// Hands the remaining outcomes, tasks and hashed receipts to the committer, after the workers
+    /// have stopped.
     fn finish(self) {
         let mut commit = lock(&self.commit);
         let committer = &mut *commit.committer;

@@ -16,9 +16,10 @@ use blockraft_validation::receipts_root_and_bloom;
 
 /// Executes a block serially and checks the header's gas used, receipts root, bloom, blob gas,
 /// requests hash and access list hash. The caller checks the state root, which needs a trie.
-/// Supports every fork from Frontier to Amsterdam. The header is not validated against its parent.
+/// Supports every hardfork from Frontier to Amsterdam. The header is not validated against its
+/// parent.
 ///
-/// `state` is that of the parent block; `ommers` and `withdrawals` are empty where the fork has
+/// `state` is that of the parent block; `ommers` and `withdrawals` are empty where the hardfork has
 /// none.
 pub fn execute_block(
     spec: &ChainSpec,
@@ -32,26 +33,27 @@ pub fn execute_block(
     serial::run(&input, state, RunnerOptions::reference(transactions.len()))
 }
 
-/// Like [`execute_block`], for blocks before Byzantium, whose receipts contain the state root after
-/// each transaction. `root_of` returns the root of the parent state with a diff applied. Each diff
-/// includes the earlier ones, so they may be applied on top of each other.
+/// Executes a block from before Byzantium, whose receipts contain the state root after each
+/// transaction, and checks it as [`execute_block`] does. `compute_state_root` returns the root of
+/// the parent state with a diff applied. Each diff includes the earlier ones, so they may be
+/// applied on top of each other.
 pub fn execute_block_with_roots(
     input: &BlockInput<'_>,
     state: &dyn StateReader,
-    root_of: &mut dyn FnMut(&StateDiff) -> B256,
+    compute_state_root: &mut dyn FnMut(&StateDiff) -> B256,
 ) -> Result<ExecutedBlock, ExecutionError> {
     let BlockInput { spec, header, transactions, ommers, withdrawals } = *input;
     let env = evm_env(spec, header);
     let options = RunnerOptions::reference(transactions.len());
     let mut runner = Runner::begin(spec, env, state, header, options)?;
     for (index, tx) in transactions.iter().enumerate() {
-        runner.run(tx).map_err(|refusal| refusal.of_given(index, tx))?;
-        let root = root_of(&runner.touched_values());
+        runner.run(tx).map_err(|rejection| rejection.of_given(index, tx))?;
+        let root = compute_state_root(&runner.touched_values());
         runner.set_post_state(root);
     }
     let output = runner.finish(ommers, withdrawals)?;
-    let roots = receipts_root_and_bloom(transactions, &output.receipts);
-    serial::check_result(spec, header, output, roots, None)
+    let receipt_roots = receipts_root_and_bloom(transactions, &output.receipts);
+    serial::check_result(spec, header, output, receipt_roots, None)
 }
 
 /// Executes a single transaction without a block's pre- and post-execution steps, as the public
@@ -65,7 +67,7 @@ pub fn execute_transaction(
     let env = evm_env(spec, header);
     let mut runner =
         Runner::without_system_calls(spec, env, state, header, RunnerOptions::reference(1));
-    runner.run(tx).map_err(|refusal| refusal.of_given(0, tx))?;
+    runner.run(tx).map_err(|rejection| rejection.of_given(0, tx))?;
     let (mut receipts, diff) = runner.into_parts();
     Ok((receipts.pop().expect("a transaction that ran has a receipt"), diff))
 }

@@ -1,5 +1,5 @@
-//! Rules about the results of transactions: sums of gas, and deposits in logs. Those of headers and
-//! bodies are in [`blockraft_validation`].
+//! Consensus rules for the results of transactions: gas accounting, and deposit requests in logs.
+//! The rules for headers and bodies are in [`blockraft_validation`].
 
 mod deposits;
 pub(crate) mod gas;

@@ -14,7 +14,7 @@ use revm::state::Bytecode;
 /// other factor.
 pub(crate) const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// The content of a transaction's receipt.
+/// The data for a transaction's receipt: its status, gas used and logs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TxResult {
     pub(crate) success: bool,
@@ -22,10 +22,11 @@ pub(crate) struct TxResult {
     pub(crate) logs: Vec<Log>,
 }
 
-/// A location and the value that was read there.
+/// One read of a transaction: an account or a storage slot, and the value or condition that the
+/// transaction depends on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Read {
-    /// Balance, nonce and code hash.
+    /// The whole account: its exact balance, nonce and code hash.
     Account(Address, Option<Account>),
     /// The transaction's sender as the EVM saw it, and the upfront cost. The nonce and the code
     /// hash must be the same, but any balance that covers the cost will do. The written account is
@@ -38,7 +39,7 @@ pub(crate) enum Read {
     /// that was read, so that the committer can credit it without another read. A missing account
     /// is given as an empty one. An account that existed must still exist.
     Codeless(Address, Option<Account>),
-    /// A storage slot.
+    /// A storage slot: the account's address, the slot key and the value that was read.
     Slot(Address, U256, U256),
     /// Whether an account without nonce and code has storage (EIP-7610).
     HasStorage(Address, bool),
@@ -66,7 +67,7 @@ pub(crate) struct Writes {
     pub(crate) accounts: Vec<AccountDiff>,
     /// Changes of balances that were not read, on top of `accounts`.
     pub(crate) deltas: Vec<BalanceDelta>,
-    /// New codes by hash.
+    /// Newly deployed bytecode, with its code hash.
     pub(crate) codes: Vec<(B256, Bytecode)>,
 }
 
@@ -78,7 +79,7 @@ pub(crate) struct BalanceDelta {
 }
 
 impl Writes {
-    /// Removes everything and keeps the allocations.
+    /// Removes all writes and keeps the allocations.
     pub(crate) fn clear(&mut self) {
         self.accounts.clear();
         self.deltas.clear();
@@ -94,8 +95,8 @@ pub(crate) fn needs_serial(account: Account) -> bool {
     account.is_empty() || account.balance.bit_len() > 192
 }
 
-/// Analyses `code`. Bytes that only look like an EIP-7702 delegation were deployed before London
-/// (EIP-3541) and run as ordinary code.
+/// Analyses raw code for the EVM. Bytes that only look like an EIP-7702 delegation were deployed
+/// before London (EIP-3541) and run as ordinary code.
 pub(crate) fn bytecode(code: Bytes) -> Bytecode {
     Bytecode::new_raw_checked(code.clone()).unwrap_or_else(|_| Bytecode::new_legacy(code))
 }

@@ -2,7 +2,7 @@
 
 use crate::{
     lanes::{self, LANES_MAX, hash_one},
-    padding::{RATE, blocks, last_block, pad},
+    padding::{RATE_BYTES, blocks, last_block, pad},
 };
 use alloy_primitives::B256;
 use rayon::prelude::*;
@@ -31,6 +31,7 @@ pub struct HashBatch {
     lanes: usize,
 }
 
+/// A padded message that waits to be hashed.
 #[derive(Debug)]
 struct Message {
     tag: u32,
@@ -40,8 +41,12 @@ struct Message {
 
 impl Default for HashBatch {
     fn default() -> Self {
-        let (short, long, buffers) = Default::default();
-        Self { short, long, buffers, lanes: lanes::lanes() }
+        Self {
+            short: Default::default(),
+            long: Vec::new(),
+            buffers: Vec::new(),
+            lanes: lanes::lane_count(),
+        }
     }
 }
 
@@ -58,18 +63,18 @@ impl HashBatch {
         pad(message);
         let padded = std::mem::replace(
             message,
-            self.buffers.pop().unwrap_or_else(|| Vec::with_capacity(RATE)),
+            self.buffers.pop().unwrap_or_else(|| Vec::with_capacity(RATE_BYTES)),
         );
         let message = Message { tag, len, padded };
-        if let Some(equals) = self.short.get_mut(blocks - 1) {
-            equals.push(message);
-            if equals.len() == self.lanes {
-                deliver_longest(equals, self.lanes, &mut self.buffers, &mut deliver);
+        if let Some(same_length) = self.short.get_mut(blocks - 1) {
+            same_length.push(message);
+            if same_length.len() == self.lanes {
+                deliver_longest(same_length, self.lanes, &mut self.buffers, &mut deliver);
             }
             return;
         }
-        let place = self.long.partition_point(|other| other.len < len);
-        self.long.insert(place, message);
+        let position = self.long.partition_point(|other| other.len < len);
+        self.long.insert(position, message);
         if self.long.len() == WAITING_MAX {
             deliver_longest(&mut self.long, self.lanes, &mut self.buffers, &mut deliver);
         }
@@ -79,7 +84,7 @@ impl HashBatch {
     pub fn flush(&mut self, mut deliver: impl FnMut(u32, B256)) {
         let Self { short, long, buffers, lanes } = self;
         let longer = long.len();
-        short.iter_mut().for_each(|equals| long.append(equals));
+        short.iter_mut().for_each(|same_length| long.append(same_length));
         long.rotate_left(longer);
         while !long.is_empty() {
             deliver_longest(long, *lanes, buffers, &mut deliver);
@@ -94,13 +99,13 @@ fn deliver_longest(
     buffers: &mut Vec<Vec<u8>>,
     deliver: &mut impl FnMut(u32, B256),
 ) {
-    let mut together: [&[u8]; LANES_MAX] = [&[]; _];
+    let mut batch: [&[u8]; LANES_MAX] = [&[]; _];
     let count = lanes.min(messages.len());
     let last = messages.iter().rev();
-    together[..count].iter_mut().zip(last).for_each(|(lane, message)| *lane = &message.padded);
-    let lens = together.map(<[u8]>::len);
-    if lens.iter().sum::<usize>() > lanes::cost() * lens[0] {
-        let hashes = lanes::digest(&together[..count]);
+    batch[..count].iter_mut().zip(last).for_each(|(lane, message)| *lane = &message.padded);
+    let lens = batch.map(<[u8]>::len);
+    if lens.iter().sum::<usize>() > lanes::batch_cost_in_hashes() * lens[0] {
+        let hashes = lanes::hash_padded(&batch[..count]);
         let last = messages.drain(messages.len() - count..).rev();
         for (message, hash) in last.zip(hashes) {
             deliver(message.tag, hash);
@@ -112,7 +117,7 @@ fn deliver_longest(
     }
 }
 
-/// Items that one thread hashes.
+/// Number of items that one thread hashes at a time.
 const CHUNK: usize = 1024;
 
 /// Returns the keccak256 of each item, in order. `bytes` writes an item's message into an empty
@@ -135,27 +140,27 @@ pub fn hash_all<T: Sync>(items: &[T], bytes: impl Fn(&T, &mut Vec<u8>) + Sync) -
 /// # Panics
 /// Panics if a message has 136 bytes or more, because it must fit in one block with its padding.
 pub fn hash_short<T>(items: &mut [T], parts: impl Fn(&mut T) -> (&[u8], &mut B256)) {
-    for items in items.chunks_mut(lanes::lanes()) {
+    for items in items.chunks_mut(lanes::lane_count()) {
         // As in `HashBatch`, hash individually if there are too few messages for SIMD to pay off.
-        if items.len() <= lanes::cost() {
+        if items.len() <= lanes::batch_cost_in_hashes() {
             for (message, hash) in items.iter_mut().map(&parts) {
                 *hash = hash_one(message);
             }
             continue;
         }
-        let mut padded = [[0; RATE]; LANES_MAX];
+        let mut padded = [[0; RATE_BYTES]; LANES_MAX];
         for (block, item) in padded.iter_mut().zip(&mut *items) {
             *block = last_block(parts(item).0);
         }
         let lanes = padded.each_ref().map(|block| block.as_slice());
-        let hashes = lanes::digest(&lanes[..items.len()]);
+        let hashes = lanes::hash_padded(&lanes[..items.len()]);
         items.iter_mut().zip(hashes).for_each(|(item, hash)| *parts(item).1 = hash);
     }
 }
 
 fn hash_chunk<T>(items: &[T], bytes: &impl Fn(&T, &mut Vec<u8>), hashes: &mut [B256]) {
     let mut batch = HashBatch::default();
-    let mut message = Vec::with_capacity(RATE);
+    let mut message = Vec::with_capacity(RATE_BYTES);
     for (index, item) in items.iter().enumerate() {
         message.clear();
         bytes(item, &mut message);
@@ -171,7 +176,7 @@ mod tests {
 
     #[test]
     fn batched_keccak_is_correct_for_any_message_length() {
-        // Short ones, long ones, and some that do not wait.
+        // Short messages, long ones, and some that are too long to be queued.
         let lens = (0..400_usize).map(|n| match n % 40 {
             39 => 60_000 + 20 * n,
             last @ 30.. => 300 * (last - 25) + n,

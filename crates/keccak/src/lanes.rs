@@ -19,7 +19,7 @@
     reason = "calling functions compiled for AVX2 and AVX-512, behind run-time checks: the only unsafe calls of this crate"
 )]
 
-use crate::padding::RATE;
+use crate::padding::RATE_BYTES;
 use alloy_primitives::{B256, keccak256};
 
 /// The maximum number of messages that any processor hashes at once.
@@ -28,18 +28,19 @@ pub(crate) const LANES_MAX: usize = 8;
 /// Returns the keccak256 of one message, using the fastest implementation that the processor
 /// supports.
 pub fn hash_one(message: impl AsRef<[u8]>) -> B256 {
-    if has_eight() {
-        // SAFETY: `has_eight` has just detected AVX-512F, which is the function's only requirement.
-        return unsafe { one::digest(message.as_ref()) };
+    if has_fast_avx512() {
+        // SAFETY: `has_fast_avx512` has just detected AVX-512F, which is the function's only
+        // requirement.
+        return unsafe { single_message::digest(message.as_ref()) };
     }
     keccak256(message)
 }
 
-/// Returns how many messages [`digest`] accepts on this processor; 1 if SIMD is unavailable.
-pub(crate) fn lanes() -> usize {
+/// Returns how many messages [`hash_padded`] accepts on this processor; 1 if SIMD is unavailable.
+pub(crate) fn lane_count() -> usize {
     if !std::arch::is_x86_feature_detected!("avx2") {
         1
-    } else if has_eight() {
+    } else if has_fast_avx512() {
         8
     } else {
         4
@@ -48,13 +49,13 @@ pub(crate) fn lanes() -> usize {
 
 /// Returns whether 512-bit registers are available without slowing down the core. VBMI2 arrived
 /// with the first server processors for which that holds.
-fn has_eight() -> bool {
+fn has_fast_avx512() -> bool {
     std::arch::is_x86_feature_detected!("avx512f")
         && std::arch::is_x86_feature_detected!("avx512vbmi2")
 }
 
-/// Number of single hashes that take about as long as all lanes at once.
-pub(crate) fn cost() -> usize {
+/// Returns the cost of one SIMD batch, measured in individually computed hashes.
+pub(crate) fn batch_cost_in_hashes() -> usize {
     if std::arch::is_x86_feature_detected!("avx512vl") { 1 } else { 2 }
 }
 
@@ -62,19 +63,19 @@ pub(crate) fn cost() -> usize {
 /// the cost.
 ///
 /// # Panics
-/// Panics if there are more messages than [`lanes`].
-pub(crate) fn digest(messages: &[&[u8]]) -> [B256; LANES_MAX] {
-    assert!(messages.len() <= lanes() && lanes() > 1, "more messages than lanes");
+/// Panics if there are more messages than [`lane_count`].
+pub(crate) fn hash_padded(messages: &[&[u8]]) -> [B256; LANES_MAX] {
+    assert!(messages.len() <= lane_count() && lane_count() > 1, "more messages than lanes");
     let message = |lane: usize| messages.get(lane).copied().unwrap_or_default();
     let mut hashes = [B256::ZERO; LANES_MAX];
     if messages.len() <= 4 {
         // SAFETY: the assertion above implies AVX2, which is the function's only requirement.
-        let four = unsafe { four::digest(std::array::from_fn(message)) };
+        let four = unsafe { four_lanes::digest(std::array::from_fn(message)) };
         hashes[..4].copy_from_slice(&four);
     } else {
         // SAFETY: with more than four messages the assertion above implies AVX-512F, the function's
         // only requirement.
-        hashes = unsafe { eight::digest(std::array::from_fn(message)) };
+        hashes = unsafe { eight_lanes::digest(std::array::from_fn(message)) };
     }
     hashes
 }
@@ -110,17 +111,17 @@ static ROUND_CONSTANTS: [u64; 24] = [
 /// enclosing module.
 macro_rules! sponge {
     ($register:ident, $lanes:literal, $feature:literal) => {
-        /// The digests of padded messages; an empty lane gives zeros.
+        /// Hashes one padded message per lane. An empty lane yields a zero hash.
         #[target_feature(enable = $feature)]
         pub(super) fn digest(lanes: [&[u8]; $lanes]) -> [B256; $lanes] {
             let mut state = [splat(0); 25];
             let mut hashes = [B256::ZERO; $lanes];
             let longest = lanes.iter().map(|lane| lane.len()).max().unwrap_or(0);
-            for start in (0..longest).step_by(RATE) {
-                let end = start + RATE;
-                let blocks = lanes.map(|lane| block(lane, start));
-                for (index, lane) in state[..RATE / 8].iter_mut().enumerate() {
-                    *lane = xor(*lane, gather(blocks.map(|block| word(block, 8 * index))));
+            for start in (0..longest).step_by(RATE_BYTES) {
+                let end = start + RATE_BYTES;
+                let blocks = lanes.map(|lane| block_at(lane, start));
+                for (index, lane) in state[..RATE_BYTES / 8].iter_mut().enumerate() {
+                    *lane = xor(*lane, gather(blocks.map(|block| word_at(block, 8 * index))));
                 }
                 permute(&mut state);
                 for (lane, hash) in hashes.iter_mut().enumerate() {
@@ -230,18 +231,18 @@ macro_rules! permutation {
 
 /// Returns the block of `message` at `start`, or zeros if the message has ended.
 #[inline(always)]
-fn block(message: &[u8], start: usize) -> &[u8; RATE] {
-    message.get(start..).and_then(|rest| rest.first_chunk()).unwrap_or(&[0; RATE])
+fn block_at(message: &[u8], start: usize) -> &[u8; RATE_BYTES] {
+    message.get(start..).and_then(|rest| rest.first_chunk()).unwrap_or(&[0; RATE_BYTES])
 }
 
 #[inline(always)]
-fn word(block: &[u8; RATE], at: usize) -> i64 {
+fn word_at(block: &[u8; RATE_BYTES], at: usize) -> i64 {
     i64::from_le_bytes(block[at..at + 8].try_into().expect("eight bytes"))
 }
 
-/// Registers of 256 bits.
-mod four {
-    use super::{RATE, ROUND_CONSTANTS, block, word};
+/// Hashes four messages at once in 256-bit registers.
+mod four_lanes {
+    use super::{RATE_BYTES, ROUND_CONSTANTS, block_at, word_at};
     use alloy_primitives::B256;
     use std::arch::x86_64::{
         __m256i, _mm256_andnot_si256, _mm256_extract_epi64, _mm256_or_si256, _mm256_set_epi64x,
@@ -305,9 +306,9 @@ mod four {
     }
 }
 
-/// Registers of 512 bits.
-mod eight {
-    use super::{RATE, ROUND_CONSTANTS, block, word};
+/// Hashes eight messages at once in 512-bit registers.
+mod eight_lanes {
+    use super::{RATE_BYTES, ROUND_CONSTANTS, block_at, word_at};
     use alloy_primitives::B256;
     use std::arch::x86_64::{
         __m512i, _mm256_extract_epi64, _mm512_andnot_si512, _mm512_extracti64x4_epi64,
@@ -365,14 +366,14 @@ mod eight {
     }
 }
 
-/// Registers of 512 bits, each with a row of one state: lane (x, y) of the standard is number `x`
-/// of register `y`.
-mod one {
+/// Hashes a single message with one row of the state in each 512-bit register: lane (x, y) of the
+/// standard is element `x` of register `y`.
+mod single_message {
     use super::{
         ROUND_CONSTANTS,
-        eight::{gather, scatter},
+        eight_lanes::{gather, scatter},
     };
-    use crate::padding::{RATE, last_block};
+    use crate::padding::{RATE_BYTES, last_block};
     use alloy_primitives::B256;
     use std::arch::x86_64::{
         __m512i, _mm512_mask_mov_epi64, _mm512_mask_permutexvar_epi64, _mm512_maskz_set1_epi64,
@@ -381,11 +382,11 @@ mod one {
         _mm512_unpacklo_epi64, _mm512_xor_si512,
     };
 
-    /// The digest of a message without padding.
+    /// Returns the keccak256 of an unpadded message.
     #[target_feature(enable = "avx512f")]
     pub(super) fn digest(message: &[u8]) -> B256 {
         let mut rows = [_mm512_setzero_si512(); 5];
-        let (blocks, rest) = message.as_chunks::<RATE>();
+        let (blocks, rest) = message.as_chunks::<RATE_BYTES>();
         for block in blocks {
             absorb(&mut rows, block);
         }
@@ -398,7 +399,7 @@ mod one {
 
     #[inline]
     #[target_feature(enable = "avx512f")]
-    fn absorb(rows: &mut [__m512i; 5], block: &[u8; RATE]) {
+    fn absorb(rows: &mut [__m512i; 5], block: &[u8; RATE_BYTES]) {
         let (words, _) = block.as_chunks();
         for (row, words) in rows.iter_mut().zip(words.chunks(5)) {
             let mut lanes = [0; 8];
@@ -408,7 +409,7 @@ mod one {
         permute(rows);
     }
 
-    /// Keccak-f[1600].
+    /// Applies the Keccak-f[1600] permutation.
     #[target_feature(enable = "avx512f")]
     fn permute(rows: &mut [__m512i; 5]) {
         let to_right = gather([4, 0, 1, 2, 3, 0, 0, 0]);
@@ -484,12 +485,12 @@ mod one {
 
 #[cfg(test)]
 mod tests {
-    use super::{digest, four, hash_one, lanes};
+    use super::{four_lanes, hash_one, hash_padded, lane_count};
     use crate::padding::pad;
     use alloy_primitives::{B256, keccak256};
     use std::{arch::x86_64::__m256i, mem::transmute};
 
-    /// Whether messages of these lengths have the hashes that they have one by one.
+    /// Asserts that SIMD hashing of messages of these lengths matches hashing them individually.
     fn assert_hashed(lens: &[usize]) {
         let message = |(lane, len): (usize, &usize)| -> Vec<u8> {
             (0..*len).map(|i| (i * 31 + lane * 101 + lens[0]) as u8).collect()
@@ -504,18 +505,18 @@ mod tests {
             })
             .collect();
         let padded: Vec<&[u8]> = padded.iter().map(Vec::as_slice).collect();
-        assert_eq!(digest(&padded)[..lens.len()], expected, "{lens:?}");
+        assert_eq!(hash_padded(&padded)[..lens.len()], expected, "{lens:?}");
     }
 
     #[test]
     fn simd_keccak_matches_scalar_keccak_for_every_length() {
-        if lanes() == 1 {
+        if lane_count() == 1 {
             println!("no AVX2 here: keccak in lanes is not used and not tested");
             return;
         }
         for len in 0..600 {
             let lens = [len, 599 - len, len / 2, 3 * len, len, 0, 599, len / 3];
-            for count in [1, 3, 4, lanes()] {
+            for count in [1, 3, 4, lane_count()] {
                 assert_hashed(&vec![len; count]);
                 assert_hashed(&lens[..count]);
             }
@@ -539,14 +540,17 @@ mod tests {
         let numbers: [u64; 100] =
             std::array::from_fn(|n| (n as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15));
         let permuted = |permute: unsafe fn(&mut [__m256i; 25])| {
-            // SAFETY: the processor has AVX-512VL and so AVX2, as just asked; registers and numbers
-            // are plain bytes.
+            // SAFETY: the processor has AVX-512VL and so AVX2, as just detected; registers and
+            // numbers are plain bytes.
             unsafe {
                 let mut state = transmute::<[u64; 100], [__m256i; 25]>(numbers);
                 permute(&mut state);
                 transmute::<[__m256i; 25], [u64; 100]>(state)
             }
         };
-        assert_eq!(permuted(four::permute_with_avx2), permuted(four::permute_with_avx512));
+        assert_eq!(
+            permuted(four_lanes::permute_with_avx2),
+            permuted(four_lanes::permute_with_avx512)
+        );
     }
 }

@@ -11,7 +11,7 @@ mod batch;
 #[cfg(all(target_arch = "x86_64", not(portable)))]
 mod lanes;
 #[cfg(not(all(target_arch = "x86_64", not(portable))))]
-#[path = "no_lanes.rs"]
+#[path = "portable.rs"]
 mod lanes;
 mod padding;
 

@@ -1,11 +1,11 @@
 //! Keccak padding of messages to whole blocks.
 
-/// Bytes that one permutation absorbs.
-pub(crate) const RATE: usize = 136;
+/// The rate of keccak256: the number of message bytes that one permutation absorbs.
+pub(crate) const RATE_BYTES: usize = 136;
 
 /// Pads a message to whole blocks.
 pub(crate) fn pad(message: &mut Vec<u8>) {
-    let padded = blocks(message.len()) * RATE;
+    let padded = blocks(message.len()) * RATE_BYTES;
     message.push(0x01);
     message.resize(padded, 0);
     message[padded - 1] |= 0x80;
@@ -13,15 +13,15 @@ pub(crate) fn pad(message: &mut Vec<u8>) {
 
 /// Returns the padded final block of a message whose remaining bytes, fewer than a block, are
 /// `rest`.
-pub(crate) fn last_block(rest: &[u8]) -> [u8; RATE] {
-    let mut block = [0; RATE];
+pub(crate) fn last_block(rest: &[u8]) -> [u8; RATE_BYTES] {
+    let mut block = [0; RATE_BYTES];
     block[..rest.len()].copy_from_slice(rest);
     block[rest.len()] = 0x01;
-    block[RATE - 1] |= 0x80;
+    block[RATE_BYTES - 1] |= 0x80;
     block
 }
 
-/// Permutations that a message of `len` bytes takes.
+/// Returns the number of blocks in a message of `len` bytes after padding.
 pub(crate) const fn blocks(len: usize) -> usize {
-    len / RATE + 1
+    len / RATE_BYTES + 1
 }

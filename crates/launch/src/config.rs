@@ -13,24 +13,24 @@ use tokio::sync::mpsc;
 /// A member's configuration.
 #[derive(Clone, Debug)]
 pub struct NodeConfig {
-    /// The machine's number. Must be the data directory's own when given.
+    /// The node id that the operator has assigned. If given, it must match the data directory's.
     pub node_id: Option<u64>,
     /// An initialised data directory.
     pub datadir: PathBuf,
-    /// Connections to other members, and Raft.
+    /// Options for Raft and the connections to other members.
     pub raft: RaftOptions,
-    /// The port for clients.
+    /// Options for the JSON-RPC server.
     pub rpc: RpcOptions,
-    /// History and memory.
+    /// Options for history retention and memory use.
     pub storage: StorageOptions,
-    /// Admission, and the blocks that this node builds.
+    /// Options for transaction admission and for the blocks that this node builds.
     pub blocks: BlocksOptions,
     /// Serves the Engine API. The chain's blocks then come from a consensus client, as if the
     /// genesis file said so.
     pub engine_api: Option<EngineApiConfig>,
-    /// Makes this a development node.
+    /// Options of a development node; `None` for any other node.
     pub development: Option<DevelopmentOptions>,
-    /// Used if the genesis is that of a fork.
+    /// Options for reading the upstream's state, used if the genesis is that of a fork.
     pub fork: ForkOptions,
     /// The chain to follow, if any.
     pub follow: FollowOptions,
@@ -58,33 +58,33 @@ impl NodeConfig {
     }
 }
 
-/// Options for the port that clients use.
+/// Options of a member's JSON-RPC server.
 #[derive(Clone, Debug)]
 pub struct RpcOptions {
-    /// The port for clients.
+    /// The address on which the server listens for clients.
     pub listen: SocketAddr,
     /// The result of `web3_clientVersion`.
     pub client_version: String,
     /// The first eight digits of the commit that the program was built from; empty if they are not
     /// known.
     pub commit: String,
-    /// Serves the live page of the cluster.
+    /// Whether to serve the cluster's live web page.
     pub ui: bool,
-    /// Browser origins that may call (CORS).
+    /// The browser origins that CORS allows.
     pub cors_domains: Vec<String>,
-    /// Host names that requests may name beside loopback's.
+    /// The names allowed in a request's `Host` header, besides loopback names.
     pub virtual_hosts: Vec<String>,
     /// Namespaces of the methods that clients may call; all when empty.
     pub namespaces: Vec<String>,
     /// Keys that the node signs with for its clients.
     pub signers: Vec<PrivateKeySigner>,
-    /// With a key, test methods and those that sign need it.
+    /// The key that test methods and signing methods require, if one is set.
     pub test_key: Option<TestKey>,
-    /// With a key, the `perm_` methods exist and need it.
+    /// The key that the `perm_` methods require. Without one, they are not served.
     pub admin_key: Option<AdminKey>,
-    /// The certificate of the port; without one it speaks plain HTTP.
+    /// The server's TLS certificate. Without one, it serves plain HTTP.
     pub certificate: Option<CertificateSource>,
-    /// The program that hosts tracers in JavaScript; without it there are none.
+    /// The program that runs JavaScript tracers. Without it, they are not available.
     pub script_host: Option<PathBuf>,
     /// The time limit of a `debug_trace*` request. The default depends on the kind of chain.
     pub trace_timeout: Option<Duration>,
@@ -99,7 +99,7 @@ pub struct RpcOptions {
 /// The runtime that serves a node's clients.
 #[derive(Clone, Debug)]
 pub enum RpcRuntime {
-    /// The node's own runtime.
+    /// The server shares the node's runtime with Raft.
     Shared,
     /// The node's runtime serves the first connections, and this one serves reads and further
     /// connections. It suits a standalone node, which sends no heartbeats.
@@ -109,7 +109,7 @@ pub enum RpcRuntime {
 }
 
 impl RpcOptions {
-    /// The defaults for a port at `listen`. The node stops without draining.
+    /// Returns the default options for a server at `listen`. The node stops without draining.
     pub fn new(listen: SocketAddr, client_version: String) -> Self {
         Self {
             listen,
@@ -135,11 +135,11 @@ impl RpcOptions {
 /// Address and secret of the Engine API.
 #[derive(Clone, Debug)]
 pub struct EngineApiConfig {
-    /// The port for the Engine API.
+    /// The address on which the Engine API listens.
     pub listen: SocketAddr,
-    /// The secret that node and consensus client share.
+    /// The JWT secret that the node shares with its consensus client.
     pub secret: JwtSecret,
-    /// Host names that requests may name beside loopback's.
+    /// The names allowed in a request's `Host` header, besides loopback names.
     pub virtual_hosts: Vec<String>,
     /// The commit that the program was built from, as `engine_getClientVersionV1` names it: `0x`
     /// and eight digits.

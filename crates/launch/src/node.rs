@@ -1,4 +1,4 @@
-//! A member from start to stop.
+//! Starts a member, reports its readiness and failure, and shuts it down.
 
 use crate::{NodeConfig, rpc};
 use blockraft_node::{CommandError, NodeError, NodeServices};
@@ -8,10 +8,10 @@ use futures::future::BoxFuture;
 use std::{net::SocketAddr, time::Duration};
 use tokio::time::Instant;
 
-/// How long the handover and open RPC connections may hold up a stop together.
+/// How long the leadership transfer and open RPC connections together may delay a shutdown.
 const RPC_STOP_TIMEOUT: Duration = Duration::from_millis(700);
 
-/// A running member.
+/// A running member: its services and its RPC server.
 #[derive(Debug)]
 pub struct Node {
     services: NodeServices,
@@ -20,7 +20,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// Starts a member over its data directory. It serves reads as soon as this returns; writes
+    /// Starts a member on its data directory. It serves reads as soon as this returns; writes
     /// wait for a leader.
     pub fn start(config: NodeConfig) -> BoxFuture<'static, Result<Self, NodeError>> {
         // Boxed, so that it is compiled here and not again in each program that calls it.
@@ -55,7 +55,7 @@ impl Node {
         self.rpc.engine_addr()
     }
 
-    /// Begins to serve clients, if the configuration holds them.
+    /// Starts serving clients on a development node, whose RPC server delays them until this call.
     pub fn admit_clients(&self) {
         self.rpc.admit_clients();
     }
@@ -99,7 +99,7 @@ impl Node {
         let rpc_deadline = Instant::now() + RPC_STOP_TIMEOUT;
         self.services.hand_over().await;
         self.rpc.stop();
-        // Connections that stay open longer are cut.
+        // Connections that stay open longer are closed.
         let _ = tokio::time::timeout_at(rpc_deadline, self.rpc.stopped()).await;
         self.services.shutdown().await;
     }

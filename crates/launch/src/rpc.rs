@@ -13,7 +13,8 @@ pub(crate) async fn start(
     services: &NodeServices,
 ) -> Result<RunningRpc, NodeError> {
     let engine = config.engine_api.as_ref().map(|api| engine_config(api, services));
-    // The server takes members' names from the log, which is empty until the cluster is founded.
+    // The server takes members' names from the log, which is empty until the cluster is
+    // bootstrapped.
     let member_names = config.raft.members.iter().map(|(_, member)| &member.rpc_addr);
     let (runtime, overflow) = match config.rpc.runtime.clone() {
         RpcRuntime::Shared => (Handle::current(), None),
@@ -60,8 +61,8 @@ pub(crate) async fn start(
     if config.rpc.activity.is_some() {
         let spawner = services.spawner();
         let stop = spawner.stop.clone();
-        let telling = rpc.tell_activity();
-        spawner.tasks.spawn_on(async move { stop.run_until_cancelled(telling).await }, &runtime);
+        let reporting = rpc.tell_activity();
+        spawner.tasks.spawn_on(async move { stop.run_until_cancelled(reporting).await }, &runtime);
     }
     if let Some(address) = rpc.engine_addr() {
         tracing::info!(%address, "Engine API server started");
@@ -69,8 +70,8 @@ pub(crate) async fn start(
     Ok(rpc)
 }
 
-/// Clients get half of the files that this process may open; databases and other members need the
-/// rest.
+/// Returns the maximum number of client connections. Clients get half of the files that this
+/// process may open; databases and other members need the rest.
 fn connection_count_max() -> usize {
     let files = metrics_process::collector::collect().max_fds;
     // 0 stands for no limit.

@@ -3,35 +3,35 @@
 use crate::{ChainPoint, LeadershipDigest};
 use alloy_primitives::B256;
 
-/// A member's response to a probe.
+/// A member's description of its chain, in response to a divergence probe.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ChainReport {
-    /// The member's current point.
+    /// The member's current head and applied log index.
     pub point: ChainPoint,
-    /// Its point at the requested index, if its journal has one.
+    /// The member's head at the requested log index, if its head history has that index.
     pub point_at: Option<ChainPoint>,
-    /// The hash of its block at the requested height, if it has one.
+    /// The hash of the member's block at the requested height, if it has one.
     pub block_hash: Option<B256>,
-    /// The last index of its log.
+    /// The last index of the member's Raft log.
     pub last_log_index: u64,
-    /// Whether it leads, and a majority has recently acknowledged that.
+    /// Whether the member leads, and a majority has recently acknowledged that.
     pub leads: bool,
-    /// Its own result of [`Comparison::is_confirmed`](crate::Comparison::is_confirmed), which is
-    /// no evidence.
+    /// The member's own result of [`Comparison::is_confirmed`](crate::Comparison::is_confirmed),
+    /// which is not used as evidence.
     pub is_confirmed: bool,
-    /// Whether its chain can unwind blocks.
+    /// Whether the member's chain can unwind blocks.
     pub can_unwind: bool,
-    /// Whether it keeps a journal. Releases up to 0.3.0 do not, and report the heads of
-    /// half-applied entries as exact.
+    /// Whether the member records its head after each log entry. Releases up to 0.3.0 do not, and
+    /// report the heads of half-applied entries as exact.
     pub has_journal: bool,
-    /// The digest of its leaderships, if it has recorded any.
+    /// The digest of the member's leadership table, unless that is empty.
     pub leaderships: Option<LeadershipDigest>,
 }
 
 impl ChainReport {
     /// Returns whether the member was at `point`, so that only entries of its log can have unwound
-    /// that head.
+    /// that head since.
     pub fn has_passed(&self, point: &ChainPoint) -> bool {
-        self.point_at.is_some_and(|own| own.matches(point))
+        self.point_at.is_some_and(|recorded| recorded.matches(point))
     }
 }

@@ -7,7 +7,7 @@ use crate::clocks::{ClockVerdict, is_clock_confirmed, judge_clock};
 use blockraft_primitives::NodeId;
 use std::{collections::BTreeMap, ops::Sub, time::Duration};
 
-/// A peer's response to a probe.
+/// A peer's clock reading, from its response to a probe.
 #[derive(Clone, Copy, Debug)]
 pub struct ClockSample<T> {
     /// The peer's wall clock, in milliseconds since 1970.
@@ -25,7 +25,7 @@ pub struct ClockSample<T> {
 pub struct ClockCheck<'a, T> {
     /// The wall clock at `now`, in milliseconds since 1970.
     pub unix_ms: u64,
-    /// The present time.
+    /// The current time on the monotonic clock.
     pub now: T,
     /// Only responses to probes that were sent at this time or later count.
     pub since: T,
@@ -33,7 +33,7 @@ pub struct ClockCheck<'a, T> {
     pub voters: &'a [NodeId],
 }
 
-/// The latest response of each peer that is not silent.
+/// The latest clock reading of each responding peer.
 #[derive(Debug)]
 pub struct ClockProbes<T> {
     samples: BTreeMap<NodeId, ClockSample<T>>,
@@ -53,7 +53,7 @@ impl<T: Copy + Ord + Sub<Output = Duration>> ClockProbes<T> {
         }
     }
 
-    /// Forgets a peer that has not responded, or is no longer a member.
+    /// Removes the sample of a peer that has not responded, or is no longer a member.
     pub fn forget(&mut self, peer: NodeId) {
         self.samples.remove(&peer);
     }
@@ -81,7 +81,7 @@ impl<T: Copy + Ord + Sub<Output = Duration>> ClockProbes<T> {
         is_clock_confirmed(&self.offsets(check), check.voters.len())
     }
 
-    /// Judges the clock by the responses so far.
+    /// Evaluates the skew of this member's clock from the responses so far.
     pub fn judge(&self, check: &ClockCheck<'_, T>) -> ClockVerdict {
         judge_clock(&self.offsets(check), check.voters.len())
     }

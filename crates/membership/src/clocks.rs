@@ -17,36 +17,37 @@ pub enum ClockVerdict {
     Unknown,
 }
 
-/// Judges this member's clock. `others` are the offsets of other voters' clocks from it, in
-/// milliseconds. `voters` counts all voters, including this member.
-pub(crate) fn judge_clock(others: &[i64], voters: usize) -> ClockVerdict {
-    if 2 * (others.len() + 1) <= voters {
+/// Evaluates the skew of this member's clock. `peer_offsets` are the offsets of other voters'
+/// clocks from it, in milliseconds. `voter_count` includes this member.
+pub(crate) fn judge_clock(peer_offsets: &[i64], voter_count: usize) -> ClockVerdict {
+    if 2 * (peer_offsets.len() + 1) <= voter_count {
         return ClockVerdict::Unknown;
     }
-    match excess_offset_ms(others) {
+    match excess_offset_ms(peer_offsets) {
         Some(ahead_ms) => ClockVerdict::Wrong { ahead_ms },
         None => ClockVerdict::Right,
     }
 }
 
 /// Returns how far this member's clock is ahead of the cluster's in milliseconds, if the offset is
-/// too large for a leader. `others` are the offsets of other voters' clocks from this one.
+/// too large for a leader. `peer_offsets` are the offsets of other voters' clocks from this one.
 ///
 /// The cluster's clock is the median of the voters'. With an even number, the slower of the middle
 /// two is used: a chain recovers from timestamps that stall for a while, but never from timestamps
 /// that have run ahead.
-fn excess_offset_ms(others: &[i64]) -> Option<i64> {
-    let mut clocks = [others, &[0]].concat();
+fn excess_offset_ms(peer_offsets: &[i64]) -> Option<i64> {
+    let mut clocks = [peer_offsets, &[0]].concat();
     clocks.sort_unstable();
     let ahead = -clocks[(clocks.len() - 1) / 2];
     (ahead.unsigned_abs() > CLOCK_OFFSET_MS_MAX).then_some(ahead)
 }
 
-/// Returns whether a majority of `voters`, including this member, is close to this member's clock,
-/// so that the remaining responses cannot change the verdict.
-pub(crate) fn is_clock_confirmed(others: &[i64], voters: usize) -> bool {
-    let near = others.iter().filter(|ahead| ahead.unsigned_abs() <= CLOCK_OFFSET_MS_MAX).count();
-    2 * (near + 1) > voters
+/// Returns whether a majority of the voters, including this member, is close to this member's
+/// clock, so that the remaining responses cannot change the verdict.
+pub(crate) fn is_clock_confirmed(peer_offsets: &[i64], voter_count: usize) -> bool {
+    let near =
+        peer_offsets.iter().filter(|ahead| ahead.unsigned_abs() <= CLOCK_OFFSET_MS_MAX).count();
+    2 * (near + 1) > voter_count
 }
 
 #[cfg(test)]

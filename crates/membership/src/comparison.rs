@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// this member.
 const OUTLASTING_ROUND_COUNT: u32 = 8;
 
-/// Another member's application state in relation to this member's.
+/// Another member's application state compared with this member's.
 ///
 /// Rolled-back disks can reuse a term, so equal log ids do not prove equal entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,7 +29,7 @@ pub enum StateRelation {
     Same,
     /// The states come from different entries.
     Differs,
-    /// This member has pulled the other's chain, and has found a wrong state root in it.
+    /// This member has pulled the peer's chain, and has found a wrong state root in it.
     Invalid,
     /// The member is merely behind, and a leader that contradicts this one may still bring it up to
     /// date.
@@ -41,8 +41,8 @@ pub enum StateRelation {
 /// The context of a probe, which is needed to evaluate its response.
 #[derive(Clone, Copy, Debug)]
 pub struct Query {
-    /// This member's point. The probe asks for the peer's point at its index, and for the peer's
-    /// block at its height.
+    /// This member's head and log index when the probe was sent. The probe requests the peer's head
+    /// at that index, and the peer's block at that height.
     pub point: ChainPoint,
     /// A point that is at least a round old, so that the published status of every voter that
     /// acknowledged it includes it.
@@ -50,18 +50,18 @@ pub struct Query {
     sequence: u64,
 }
 
-/// This member's chain when a response arrives.
+/// The status of this member's chain when the response to a probe arrives.
 #[derive(Debug)]
 pub struct LocalChain<'a> {
-    /// The recent points.
+    /// This member's heads after its recent log entries.
     pub journal: &'a mut Journal,
-    /// The point that the store is at.
+    /// The head and applied log index in this member's store.
     pub stored: ChainPoint,
     /// The hash of the local block at the height of the peer's head, if there is one.
     pub hash_at_peer_head: Option<B256>,
     /// Whether the chain can unwind blocks.
     pub can_unwind: bool,
-    /// The digest of the leaderships, if any are recorded.
+    /// The digest of this member's leadership table, unless that is empty.
     pub leaderships: Option<LeadershipDigest>,
 }
 
@@ -78,7 +78,7 @@ enum Relation {
     },
 }
 
-/// The latest response of a peer.
+/// A peer's latest chain report, with its probe and the result of comparing it.
 #[derive(Debug)]
 struct Observation {
     query: Query,
@@ -86,7 +86,7 @@ struct Observation {
     relation: Relation,
 }
 
-/// The relations of the responding members' chains to this member's.
+/// Detects divergence by comparing the chains of the responding members with this member's.
 #[derive(Debug, Default)]
 pub struct Comparison {
     peers: BTreeMap<NodeId, Observation>,
@@ -98,7 +98,7 @@ pub struct Comparison {
     rivals: BTreeMap<NodeId, (ChainPoint, u32)>,
     /// A leader that differed at this member's index, but is followed by voters that do not
     /// contradict this member. A revert has removed the difference since, or those voters have
-    /// skipped it by a transfer. Only catching up can show which.
+    /// skipped it by a state transfer. Only catching up can show which.
     tolerated: Option<NodeId>,
     /// The donors of invalid chains, each with the invalid block and this member's log index at the
     /// time.
@@ -106,7 +106,7 @@ pub struct Comparison {
 }
 
 impl Comparison {
-    /// Begins a probe while this member is at `point`.
+    /// Starts a probe of a peer's chain. `point` is this member's current head and log index.
     pub fn query(&mut self, point: ChainPoint) -> Query {
         self.query_count += 1;
         Query { point, committed: self.round_ends[0], sequence: self.query_count }
@@ -119,16 +119,17 @@ impl Comparison {
         peer: NodeId,
         query: Query,
         report: ChainReport,
-        own: LocalChain<'_>,
+        local: LocalChain<'_>,
     ) {
         if self.peers.get(&peer).is_some_and(|last| last.query.sequence > query.sequence) {
             return;
         }
         // A state transfer may have brought entries of a later term than the known leader's.
-        let is_current = own.stored.exact.is_none_or(|(term, _)| term <= view.term);
+        let is_current = local.stored.exact.is_none_or(|(term, _)| term <= view.term);
         let leads = report.leads && view.leader == Some(peer) && is_current;
-        if leads && own.stored.index == query.point.index && own.stored.hash == query.point.hash {
-            own.journal.settle(own.stored, report.last_log_index);
+        if leads && local.stored.index == query.point.index && local.stored.hash == query.point.hash
+        {
+            local.journal.settle(local.stored, report.last_log_index);
         }
         // No entry is half applied at the end of a log. The reported end may lag briefly, so two
         // responses must agree.
@@ -138,13 +139,13 @@ impl Comparison {
         let relation = if leads && report.last_log_index < query.committed.index {
             Relation::Differs { number: query.committed.number }
         } else {
-            relate(&query.point, &report, is_idle, own)
+            relate(&query.point, &report, is_idle, local)
         };
         self.peers.insert(peer, Observation { query, report, relation });
     }
 
-    /// Records that block `number` of a donor's chain has a wrong root. The finding holds while
-    /// this member stays at `index`.
+    /// Records that block `number` of a donor's chain has a wrong state root. The finding holds
+    /// while this member stays at log index `index`.
     pub fn refute(&mut self, donor: NodeId, number: u64, index: u64) {
         self.refuted.insert(donor, (number, index));
     }
@@ -154,32 +155,32 @@ impl Comparison {
         self.peers.remove(&peer);
     }
 
-    /// Concludes a round in which all members were probed, while this member is at `now`.
+    /// Concludes a round in which all members were probed, while this member is at `local_point`.
     /// `contradicted_by` is the result of
     /// [`Quarantine::contradicted_by`](crate::Quarantine::contradicted_by). Returns the inquiry to
-    /// carry out, if one is due.
+    /// perform, if one is due.
     pub fn end_round(
         &mut self,
         view: &MembershipView<'_>,
         contradicted_by: &BTreeSet<NodeId>,
-        now: ChainPoint,
+        local_point: ChainPoint,
     ) -> Option<Inquiry> {
         self.peers.retain(|id, _| view.members.iter().any(|member| member.id == *id));
-        self.refuted.retain(|_, (_, index)| *index == now.index);
-        self.round_ends = [self.round_ends[1], now];
+        self.refuted.retain(|_, (_, index)| *index == local_point.index);
+        self.round_ends = [self.round_ends[1], local_point];
         let differing = self.peers.keys().filter(|id| self.difference(**id).is_some());
         let contradicting: BTreeSet<_> = differing.chain(contradicted_by).copied().collect();
         // A member in quarantine misses changes of the membership. Any peer then stands in for a
         // leader that it cannot probe.
         let is_leader_unknown =
             view.leader.is_some_and(|id| view.members.iter().all(|it| it.id != id));
-        let rivals = self.peers.iter().filter(|(id, peer)| {
+        let conflicting_leaders = self.peers.iter().filter(|(id, peer)| {
             (peer.report.leads || is_leader_unknown) && contradicting.contains(*id)
         });
         let rounds = |id| self.rivals.get(id).map_or(1, |(_, rounds)| rounds.saturating_add(1));
-        let rivals: BTreeMap<_, _> =
-            rivals.map(|(id, peer)| (*id, (peer.report.point, rounds(id)))).collect();
-        let earlier = std::mem::replace(&mut self.rivals, rivals);
+        let conflicting_leaders: BTreeMap<_, _> =
+            conflicting_leaders.map(|(id, peer)| (*id, (peer.report.point, rounds(id)))).collect();
+        let earlier = std::mem::replace(&mut self.rivals, conflicting_leaders);
         self.tolerated = None;
         let (leader, (point, rounds)) =
             earlier.into_iter().find(|(id, _)| self.rivals.contains_key(id))?;
@@ -194,14 +195,15 @@ impl Comparison {
             contradicting.contains(id) || report.last_log_index < query.committed.index
         });
         let is_undecided = !others.is_empty() && !view.is_majority(|id| witnesses.contains(&id));
-        if is_undecided && rounds >= OUTLASTING_ROUND_COUNT && point.index > now.index {
+        if is_undecided && rounds >= OUTLASTING_ROUND_COUNT && point.index > local_point.index {
             self.tolerated = self.peers[&leader].report.leads.then_some(leader);
         }
         let leaderships = self.peers[&leader].report.leaderships;
         Some(Inquiry { leader, point, witnesses, leaderships })
     }
 
-    /// Returns the relations on which the quarantine and Raft's votes are based.
+    /// Returns the relation of each responding peer's state to this member's. The quarantine and
+    /// Raft's votes are based on it.
     pub fn state_relations(&self) -> BTreeMap<NodeId, StateRelation> {
         // The wait is bounded, because a lagging member may be able to catch up only from this one.
         let awaits_catch_up = self.peers.iter().any(|(id, peer)| {
@@ -250,46 +252,49 @@ impl Comparison {
         }
     }
 
-    /// Returns whether a majority of the voters has had this member's chain at log index `from` or
-    /// later.
-    fn has_majority(&self, view: &MembershipView<'_>, from: u64) -> bool {
+    /// Returns whether a majority of the voters has had this member's chain at log index
+    /// `from_index` or later.
+    fn has_majority(&self, view: &MembershipView<'_>, from_index: u64) -> bool {
         view.is_majority(|id| {
             let relation = self.peers.get(&id).map(|peer| peer.relation);
-            id == view.id || matches!(relation, Some(Relation::Same { index }) if index >= from)
+            id == view.id
+                || matches!(relation, Some(Relation::Same { index }) if index >= from_index)
         })
     }
 }
 
-/// Relates a peer's chain to this member's, which was at `asked` when it sent the probe.
+/// Relates a peer's chain to this member's, which was at `probed_point` when it sent the probe.
 fn relate(
-    asked: &ChainPoint,
+    probed_point: &ChainPoint,
     report: &ChainReport,
     is_idle: bool,
-    own: LocalChain<'_>,
+    local: LocalChain<'_>,
 ) -> Relation {
-    let now = own.journal.current(own.stored, own.can_unwind);
-    let theirs = report.point;
-    if theirs.index == 0 || asked.index == 0 {
+    let local_point = local.journal.current(local.stored, local.can_unwind);
+    let peer_point = report.point;
+    if peer_point.index == 0 || probed_point.index == 0 {
         return Relation::Unknown;
     }
-    let only_grows = !own.can_unwind && !report.can_unwind;
-    let differs = Relation::Differs { number: theirs.number.min(now.number) };
+    let only_grows = !local.can_unwind && !report.can_unwind;
+    let differs = Relation::Differs { number: peer_point.number.min(local_point.number) };
 
     // The entries of a reused term may differ in a setting or in the pool, which points omit.
     // Nor do points show a block with a wrong root once it is unwound.
-    if let Some((own, other)) = own.leaderships.zip(report.leaderships)
-        && (own.contradicts(other) || own.has_applied_wrong_root(now.index, other))
+    if let Some((local, other)) = local.leaderships.zip(report.leaderships)
+        && (local.contradicts(other) || local.has_applied_wrong_root(local_point.index, other))
     {
         return differs;
     }
 
     // Two exact points of one index decide on every kind of chain.
-    let is_exact = theirs.exact.is_some() && (report.has_journal || only_grows || is_idle);
-    let at_their_index = own.journal.at(theirs.index).map(|own| (own, theirs, is_exact));
-    let at_own_index = report.point_at.map(|theirs| (*asked, theirs, asked.exact.is_some()));
-    for (own, theirs, are_exact) in at_their_index.into_iter().chain(at_own_index) {
-        if own.matches(&theirs) {
-            return Relation::Same { index: own.index };
+    let is_exact = peer_point.exact.is_some() && (report.has_journal || only_grows || is_idle);
+    let at_peer_index =
+        local.journal.at(peer_point.index).map(|local| (local, peer_point, is_exact));
+    let at_local_index =
+        report.point_at.map(|peer_point| (*probed_point, peer_point, probed_point.exact.is_some()));
+    for (local, peer_point, are_exact) in at_peer_index.into_iter().chain(at_local_index) {
+        if local.matches(&peer_point) {
+            return Relation::Same { index: local.index };
         } else if are_exact {
             return differs;
         }
@@ -297,10 +302,10 @@ fn relate(
 
     // Otherwise the member with the higher index must have the other's head, unless an entry may
     // have unwound it.
-    let (head, hash_ahead, height_ahead) = if theirs.index < asked.index {
-        (theirs, own.hash_at_peer_head, now.number)
+    let (head, hash_ahead, height_ahead) = if peer_point.index < probed_point.index {
+        (peer_point, local.hash_at_peer_head, local_point.number)
     } else {
-        (*asked, report.block_hash, theirs.number)
+        (*probed_point, report.block_hash, peer_point.number)
     };
     let is_missing = hash_ahead.is_some() || height_ahead < head.number;
     if hash_ahead == Some(head.hash) {

@@ -1,8 +1,8 @@
 //! Selects the blocks of a pulled chain whose state roots the receiver verifies besides that of the
 //! head.
 //!
-//! A member that installs a chain counts towards its majority, so it must judge first-hand every
-//! block that a voter may have refused.
+//! A member that installs a chain counts towards its majority, so it must itself verify every block
+//! that a voter may have rejected.
 
 use crate::MembershipView;
 use blockraft_primitives::NodeId;

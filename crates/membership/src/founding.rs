@@ -1,14 +1,14 @@
-//! A node without a log. It founds a cluster with the other initial members once all respond and
-//! none has a log; otherwise it waits until a cluster adds it.
+//! Cluster bootstrap. A node without a log bootstraps a cluster with the other initial members once
+//! all respond and none has a log; otherwise it waits until a cluster adds it.
 
 use crate::Introduction;
 use blockraft_primitives::{NodeId, node_number};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The next step of a node without a log.
+/// The next step of a node that has no Raft log yet: bootstrap a cluster, join one, or wait.
 #[derive(Debug, PartialEq, Eq)]
 pub enum FoundingStep {
-    /// Found the cluster of these members.
+    /// Bootstrap a new cluster with these members.
     Found(BTreeSet<NodeId>),
     /// Announce this node to the member at this address.
     Join(String),
@@ -20,19 +20,24 @@ pub enum FoundingStep {
 /// An error is the text for the operator.
 pub type Introductions = BTreeMap<u64, Result<Introduction, String>>;
 
-/// The founding policy of a node.
+/// Decides whether a node without a log bootstraps a cluster, joins one, or waits.
 #[derive(Clone, Copy, Debug)]
 pub struct Founder {
-    /// Whether the node may found a cluster. One that has abandoned a chain only joins.
+    /// Whether the node may bootstrap a cluster. One that has abandoned a chain only joins.
     pub may_found: bool,
 }
 
 impl Founder {
-    /// Decides the next bootstrap step. `is_heard` means that an existing cluster may still count
-    /// this node as a member.
-    pub fn plan(self, own: &Introduction, answers: &Introductions, is_heard: bool) -> FoundingStep {
-        let number = node_number(own.id);
-        if let Some(member) = answers.values().flatten().find(|other| !other.members.is_empty()) {
+    /// Decides the next bootstrap step. `may_have_cluster` means that an existing cluster may still
+    /// count this node as a member.
+    pub fn plan(
+        self,
+        local: &Introduction,
+        responses: &Introductions,
+        may_have_cluster: bool,
+    ) -> FoundingStep {
+        let number = node_number(local.id);
+        if let Some(member) = responses.values().flatten().find(|peer| !peer.members.is_empty()) {
             let leader = member.leader.unwrap_or(member.id);
             return match member.members.get(&leader) {
                 Some(address) => FoundingStep::Join(address.clone()),
@@ -42,14 +47,14 @@ impl Founder {
                 )),
             };
         }
-        if !self.may_found || !own.founders.contains(&number) {
+        if !self.may_found || !local.founders.contains(&number) {
             return FoundingStep::Wait(
                 "waiting to be added to a cluster with `blockraft member add`".to_owned(),
             );
         }
-        for (expected, answer) in answers {
-            match answer {
-                Err(reason) if !own.founders.contains(expected) => {
+        for (expected, response) in responses {
+            match response {
+                Err(reason) if !local.founders.contains(expected) => {
                     return FoundingStep::Wait(format!(
                         "node {expected} of --peers may belong to an existing cluster, and is not available: {reason}"
                     ));
@@ -59,36 +64,36 @@ impl Founder {
                         "founding a cluster requires all nodes of --members, and node {expected} is not available: {reason}"
                     ));
                 }
-                Ok(other) if node_number(other.id) != *expected => {
-                    let got = node_number(other.id);
+                Ok(peer) if node_number(peer.id) != *expected => {
+                    let got = node_number(peer.id);
                     let flag =
-                        if own.founders.contains(expected) { "--members" } else { "--peers" };
+                        if local.founders.contains(expected) { "--members" } else { "--peers" };
                     return FoundingStep::Wait(format!(
                         "{flag} names node {expected}, but node {got} responds at its address: correct {flag} or --node-id"
                     ));
                 }
-                Ok(_) if !own.founders.contains(expected) => {}
-                Ok(other) if other.founders != own.founders => {
+                Ok(_) if !local.founders.contains(expected) => {}
+                Ok(peer) if peer.founders != local.founders => {
                     return FoundingStep::Wait(format!(
                         "--members names the nodes {:?} here and {:?} at node {expected}: make them equal",
-                        own.founders, other.founders
+                        local.founders, peer.founders
                     ));
                 }
                 Ok(_) => {}
             }
         }
-        if is_heard {
+        if may_have_cluster {
             return FoundingStep::Wait(
                 "waiting to be contacted by this node's former cluster, if it had one".to_owned(),
             );
         }
-        match own.founders.first() {
+        match local.founders.first() {
             Some(first) if *first != number => {
                 FoundingStep::Wait(format!("waiting for node {first} to found the cluster"))
             }
             _ => {
-                let others = own.founders.iter().filter_map(|it| answers.get(it)?.as_ref().ok());
-                FoundingStep::Found(others.map(|other| other.id).chain([own.id]).collect())
+                let peers = local.founders.iter().filter_map(|it| responses.get(it)?.as_ref().ok());
+                FoundingStep::Found(peers.map(|peer| peer.id).chain([local.id]).collect())
             }
         }
     }
@@ -110,12 +115,12 @@ mod tests {
     }
 
     fn plan(
-        own: &Introduction,
-        others: &Introductions,
+        local: &Introduction,
+        peers: &Introductions,
         may_found: bool,
-        is_heard: bool,
+        may_have_cluster: bool,
     ) -> FoundingStep {
-        Founder { may_found }.plan(own, others, is_heard)
+        Founder { may_found }.plan(local, peers, may_have_cluster)
     }
 
     fn wait(reason: &str) -> FoundingStep {
@@ -126,9 +131,9 @@ mod tests {
     fn initial_member_with_the_lowest_id_bootstraps_the_cluster() {
         let all = [1, 2, 3].map(|number| newcomer(number, &[1, 2, 3]));
         let plan_of = |number: usize| {
-            let others = all.iter().filter(|other| other.id != all[number - 1].id);
-            let answers = others.map(|other| (node_number(other.id), Ok(other.clone()))).collect();
-            plan(&all[number - 1], &answers, true, false)
+            let peers = all.iter().filter(|peer| peer.id != all[number - 1].id);
+            let responses = peers.map(|peer| (node_number(peer.id), Ok(peer.clone()))).collect();
+            plan(&all[number - 1], &responses, true, false)
         };
         assert_eq!(plan_of(1), FoundingStep::Found([1, 2, 3].map(id).into()));
         assert_eq!(plan_of(2), wait("waiting for node 1 to found the cluster"));
@@ -137,11 +142,11 @@ mod tests {
 
     #[test]
     fn cluster_is_not_bootstrapped_while_any_peer_may_have_a_log() {
-        let own = newcomer(1, &[1, 2, 3]);
+        let local = newcomer(1, &[1, 2, 3]);
         let second = Ok(newcomer(2, &[1, 2, 3]));
         let check = |third, expected| {
-            let answers = BTreeMap::from([(2, second.clone()), (3, third)]);
-            assert_eq!(plan(&own, &answers, true, false), expected);
+            let responses = BTreeMap::from([(2, second.clone()), (3, third)]);
+            assert_eq!(plan(&local, &responses, true, false), expected);
         };
         check(
             Err("connection refused".to_owned()),
@@ -170,7 +175,7 @@ mod tests {
 
     #[test]
     fn sole_founder_bootstraps_only_after_every_peer_has_reported_no_log() {
-        let own = newcomer(1, &[1]);
+        let local = newcomer(1, &[1]);
         let members = BTreeMap::from([(id(3), "c:1".to_owned())]);
         let states = |number| {
             let with_log = Introduction { members: members.clone(), ..newcomer(3, &[1]) };
@@ -178,9 +183,9 @@ mod tests {
         };
         for second in states(2) {
             for third in states(3) {
-                let answers = BTreeMap::from([(2, second.clone()), (3, third)]);
-                let has_cluster = answers.values().flatten().any(|it| !it.members.is_empty());
-                let silent = answers.iter().find(|(_, answer)| answer.is_err());
+                let responses = BTreeMap::from([(2, second.clone()), (3, third)]);
+                let has_cluster = responses.values().flatten().any(|it| !it.members.is_empty());
+                let silent = responses.iter().find(|(_, response)| response.is_err());
                 let expected = match silent {
                     _ if has_cluster => FoundingStep::Join("c:1".to_owned()),
                     Some((number, _)) => wait(&format!(
@@ -188,34 +193,36 @@ mod tests {
                     )),
                     None => FoundingStep::Found([id(1)].into()),
                 };
-                assert_eq!(plan(&own, &answers, true, false), expected, "{answers:?}");
+                assert_eq!(plan(&local, &responses, true, false), expected, "{responses:?}");
             }
         }
     }
 
     #[test]
     fn sole_founder_waits_while_another_node_responds_at_the_address_of_a_peer() {
-        let own = newcomer(1, &[1]);
+        let local = newcomer(1, &[1]);
         for got in [1, 3] {
-            let answers = BTreeMap::from([(2, Ok(newcomer(got, &[1])))]);
+            let responses = BTreeMap::from([(2, Ok(newcomer(got, &[1])))]);
             let expected = wait(&format!(
                 "--peers names node 2, but node {got} responds at its address: correct --peers or --node-id"
             ));
-            assert_eq!(plan(&own, &answers, true, false), expected);
+            assert_eq!(plan(&local, &responses, true, false), expected);
         }
     }
 
     #[test]
     fn single_node_cluster_bootstraps_when_no_peer_makes_contact() {
-        let own = newcomer(1, &[1]);
-        let alone = |is_founder, is_heard| plan(&own, &BTreeMap::new(), is_founder, is_heard);
-        assert_eq!(alone(true, false), FoundingStep::Found([id(1)].into()));
+        let local = newcomer(1, &[1]);
+        let plan_standalone = |may_bootstrap, may_have_cluster| {
+            plan(&local, &BTreeMap::new(), may_bootstrap, may_have_cluster)
+        };
+        assert_eq!(plan_standalone(true, false), FoundingStep::Found([id(1)].into()));
         assert_eq!(
-            alone(true, true),
+            plan_standalone(true, true),
             wait("waiting to be contacted by this node's former cluster, if it had one")
         );
         assert_eq!(
-            alone(false, false),
+            plan_standalone(false, false),
             wait("waiting to be added to a cluster with `blockraft member add`")
         );
     }

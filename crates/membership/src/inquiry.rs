@@ -4,19 +4,19 @@ use crate::{ChainPoint, ChainReport, LeadershipDigest, MembershipView};
 use blockraft_primitives::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A probe of the members that contradict this one, which asks each whether it holds the chain of
+/// A probe of the members that contradict this one, which checks whether each holds the chain of
 /// their leader.
 #[derive(Clone, Debug)]
 pub struct Inquiry {
     /// The leader whose chain differs from this member's.
     pub leader: NodeId,
-    /// The point to ask for. The leader had it a round ago, so its followers have had time to reach
-    /// it.
+    /// The leader's head and log index to query for. The leader had it a round ago, so its
+    /// followers have had time to reach it.
     pub point: ChainPoint,
-    /// The members to ask.
+    /// The members to query: those that contradict this member and have reached the leader's point.
     pub witnesses: BTreeSet<NodeId>,
-    /// The leader's digest. A witness that contradicts it holds a third chain, even if its point is
-    /// the leader's.
+    /// The digest of the leader's leadership table. A witness that contradicts it holds a third
+    /// chain, even if its point is the leader's.
     pub(crate) leaderships: Option<LeadershipDigest>,
 }
 
@@ -33,8 +33,9 @@ impl Inquiry {
     }
 
     fn is_held_by(&self, report: &ChainReport) -> bool {
-        if self.leaderships.zip(report.leaderships).is_some_and(|(led, held)| led.contradicts(held))
-        {
+        if self.leaderships.zip(report.leaderships).is_some_and(
+            |(leader_digest, witness_digest)| leader_digest.contradicts(witness_digest),
+        ) {
             return false;
         }
         if !report.has_journal && report.point.index > self.point.index {

@@ -7,7 +7,8 @@ use alloy_primitives::B256;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 
-/// The number of points kept. It covers several rounds of probes at the highest rate of entries.
+/// The number of log indexes whose heads are retained. It covers several rounds of probes at the
+/// highest rate of entries.
 const POINT_COUNT_MAX: usize = 1 << 15;
 
 /// A member's head, and the log index at which it had that head.
@@ -28,18 +29,19 @@ impl ChainPoint {
     /// Returns whether the points are equal in all fields that both have.
     pub(crate) fn matches(&self, other: &Self) -> bool {
         (self.index, self.hash) == (other.index, other.hash)
-            && self.exact.zip(other.exact).is_none_or(|(own, other)| own == other)
+            && self.exact.zip(other.exact).is_none_or(|(this, other)| this == other)
     }
 }
 
-/// The exact points of consecutive log indexes. It is kept in memory, and is empty after a start.
+/// The chain head after each of the most recently applied log entries. It is kept in memory, and is
+/// empty after a start.
 #[derive(Debug, Default)]
 pub struct Journal {
     points: VecDeque<ChainPoint>,
 }
 
 impl Journal {
-    /// Records the point after the last step of an entry.
+    /// Records the head after a log entry has been applied completely.
     pub fn record(&mut self, point: ChainPoint) {
         self.discard_before_gap(&point);
         if self.points.back().is_none_or(|last| last.index < point.index) {
@@ -50,11 +52,11 @@ impl Journal {
         }
     }
 
-    /// Returns the point to report for a store that is at `stored`.
+    /// Returns the head and log index to report to peers, given those in the store.
     ///
     /// On a chain that can unwind, an entry may move the head several times before its index is
-    /// stored. A point that was found at the start or installed by a transfer is therefore not
-    /// exact there.
+    /// stored. A point that was found at the start or installed by a state transfer is therefore
+    /// not exact there.
     pub fn current(&mut self, stored: ChainPoint, can_unwind: bool) -> ChainPoint {
         self.discard_before_gap(&stored);
         if !can_unwind {
@@ -71,13 +73,13 @@ impl Journal {
         }
     }
 
-    /// Returns the point at a log index, if it is recorded.
+    /// Returns the head at a log index, if it is recorded.
     pub fn at(&self, index: u64) -> Option<ChainPoint> {
         let offset = index.checked_sub(self.points.front()?.index)?;
         self.points.get(usize::try_from(offset).ok()?).copied()
     }
 
-    /// Forgets all points if a state transfer has skipped entries, because it may have replaced the
+    /// Clears the history if a state transfer has skipped entries, because it may have replaced the
     /// chain.
     fn discard_before_gap(&mut self, next: &ChainPoint) {
         if self.points.back().is_some_and(|last| last.index + 1 < next.index) {

@@ -6,16 +6,17 @@ use serde::{Deserialize, Serialize};
 /// The number of terms that a digest covers. The table of leaderships never evicts one of them.
 const TERM_COUNT: u64 = 1024;
 
-/// The ids of the leaderships that a state has applied, up to its last one.
+/// A digest of the recent leaderships that a member has applied, by which diverged logs are
+/// detected.
 ///
 /// Earlier terms are included, because a member may follow a later leader before it is compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeadershipDigest {
     /// The term of the last leadership.
     term: u64,
-    /// A combination of the random ids.
+    /// A hash of the leaderships' random ids.
     ids: u64,
-    /// The checksum of the state on which the last leadership has begun.
+    /// The checksum of the state at the start of the last leadership.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     checksum: Option<u64>,
     /// The index of the last block of that leadership that was rejected for its state root.
@@ -24,7 +25,7 @@ pub struct LeadershipDigest {
 }
 
 impl LeadershipDigest {
-    /// Returns the digest of a table, unless that is empty.
+    /// Returns the digest of a leadership table, or `None` if the table is empty.
     pub fn of(leaderships: &Leaderships) -> Option<Self> {
         let Leadership { term, checksum, ref wrong_roots, .. } = *leaderships.last()?;
         let terms = term.saturating_sub(TERM_COUNT - 1)..=term;
@@ -41,7 +42,7 @@ impl LeadershipDigest {
     pub(crate) fn contradicts(self, other: Self) -> bool {
         let checksums = self.checksum.zip(other.checksum);
         self.term == other.term
-            && (self.ids != other.ids || checksums.is_some_and(|(own, other)| own != other))
+            && (self.ids != other.ids || checksums.is_some_and(|(local, other)| local != other))
     }
 
     /// Returns whether this state has applied a block that `other` has rejected for its root.
@@ -89,12 +90,12 @@ mod tests {
                 },
             )
         });
-        for (terms, own, other, is_same) in &tables.collect::<Vec<_>>() {
+        for (terms, local, other, is_same) in &tables.collect::<Vec<_>>() {
             let differs = *terms > 1 && !is_same;
-            assert_eq!(digest(own).contradicts(digest(other)), differs, "{other:?}");
+            assert_eq!(digest(local).contradicts(digest(other)), differs, "{other:?}");
             let log = |leaderships| AppliedLog { leaderships, position: Some(start(*terms)) };
             let expected = if differs { Continuity::Broken } else { Continuity::Proven };
-            assert_eq!(log(other).continuity_with(log(own)), expected, "{other:?}");
+            assert_eq!(log(other).continuity_with(log(local)), expected, "{other:?}");
         }
     }
 
@@ -112,7 +113,7 @@ mod tests {
             }
             LeadershipDigest::of(&table).unwrap()
         };
-        for (claim, own, other, index, expected) in [
+        for (claim, local, other, index, expected) in [
             ("both have rejected it", &[13][..], &[13][..], 15, false),
             ("it has not reached the block", &[], &[13], 12, false),
             ("it is storing the rejection", &[], &[13], 13, false),
@@ -121,10 +122,10 @@ mod tests {
             ("it has applied the block", &[], &[13], 14, true),
             ("it has applied the second block", &[13], &[13, 16], 17, true),
         ] {
-            let own = digest(own, index);
+            let local = digest(local, index);
             let other = digest(other, index);
-            assert_eq!(own.has_applied_wrong_root(index, other), expected, "{claim}");
-            assert!(!own.contradicts(other), "{claim}");
+            assert_eq!(local.has_applied_wrong_root(index, other), expected, "{claim}");
+            assert!(!local.contradicts(other), "{claim}");
         }
         assert!(digest(&[], 20).contradicts(digest(&[13], 20)));
         assert!(!digest(&[13], 20).contradicts(digest(&[13], 20)));

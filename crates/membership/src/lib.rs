@@ -1,18 +1,25 @@
-//! The decisions about a member's place in its cluster, as pure state machines. The node and the
-//! simulators both run them.
+//! The decisions about cluster membership, as pure state machines: bootstrap, member replacement,
+//! divergence of chains, and the clock checks that decide whether a member may lead. The node and
+//! the simulators both run them.
 //!
-//! **Public API**: a [`Founder`] decides whether a node without a log founds a cluster or joins
-//! one, and a [`SoleMember`] whether a cluster of one yields to another cluster. [`due_change`] and
-//! [`classify`] replace members that have lost their log. A [`Comparison`] relates the other
-//! members' chains to the local [`Journal`], a [`Quarantine`] keeps a contradicted member out of
-//! Raft, and an [`Inquiry`] decides whether that member abandons its chain. A state transfer
-//! verifies the [`disputed_blocks`], and a [`PulledComparison`] decides whether it may delete the
-//! database that it replaces.
+//! **Public API**:
+//!
+//! - Bootstrap: a [`Founder`] decides whether a node without a log bootstraps a cluster or joins
+//!   one, and a [`SoleMember`] whether a single-member cluster yields to another cluster.
+//! - Replacement: [`due_change`] and [`classify`] replace members that have lost their log.
+//! - Clocks: [`ClockProbes`] compares this member's clock with those of the other voters, and
+//!   returns a [`ClockVerdict`]. A member with a skewed clock must not lead.
+//! - Divergence: a [`Comparison`] relates the other members' chains to the local [`Journal`], a
+//!   [`Quarantine`] keeps a contradicted member out of Raft, and an [`Inquiry`] decides whether
+//!   that member abandons its chain.
+//! - State transfer: the receiver verifies the blocks that [`disputed_blocks`] returns, and a
+//!   [`PulledComparison`] decides whether it may delete the database that it replaces.
 //!
 //! **Invariants**: a member of a cluster abandons its chain only if a majority of the voters, each
-//! asked directly, holds one and the same other chain. A sole member abandons only a chain that no
-//! client has used. A lagging member, a half-applied entry and a state transfer are never reported
-//! as a difference.
+//! queried directly, holds one and the same other chain. A single-member cluster abandons only a
+//! chain that no client has used. A lagging member, a half-applied entry and a state transfer are
+//! never reported as a divergence. A clock is judged only once those of a majority of the voters
+//! are known.
 //!
 //! **Terms**: a *point* is a member's head at a log index. It is *exact* if no step of the next
 //! entry has been applied.

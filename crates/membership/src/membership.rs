@@ -9,22 +9,22 @@ use std::collections::BTreeSet;
 pub struct Member {
     /// `host:port` of the node-to-node listener.
     pub raft_addr: String,
-    /// `host:port` of the JSON-RPC listener, for forwarding and for people.
+    /// `host:port` of the JSON-RPC listener, for forwarding and for display.
     pub rpc_addr: String,
 }
 
-/// One member, as this node sees it.
+/// The Raft role and replication progress of one member, as this node sees them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberStatus {
     /// The member's id.
     pub id: NodeId,
     /// The member's addresses.
     pub member: Member,
-    /// Whether it votes.
+    /// Whether the member is a voter, as opposed to a learner.
     pub voter: bool,
-    /// The last entry known to be durable on it. Only the leader knows.
+    /// The index of the last entry known to be durable on the member. Only the leader knows.
     pub matched_index: Option<u64>,
-    /// Whether it has responded recently. Only the leader knows.
+    /// Whether the member has responded recently. Only the leader knows.
     pub answers: Option<bool>,
 }
 
@@ -51,12 +51,12 @@ impl MembershipView<'_> {
         self.members.iter().filter(|member| member.voter).map(|member| member.id)
     }
 
-    /// Returns whether `counts` holds for a majority of the voters. While a machine's new id
+    /// Returns whether `predicate` holds for a majority of the voters. While a machine's new id
     /// replaces its old one, both are voters and count as one.
-    pub(crate) fn is_majority(&self, counts: impl Fn(NodeId) -> bool) -> bool {
+    pub(crate) fn is_majority(&self, predicate: impl Fn(NodeId) -> bool) -> bool {
         let all: BTreeSet<_> = self.voters().map(node_number).collect();
         let counted: BTreeSet<_> =
-            self.voters().filter(|id| counts(*id)).map(node_number).collect();
+            self.voters().filter(|id| predicate(*id)).map(node_number).collect();
         2 * counted.len() > all.len()
     }
 }

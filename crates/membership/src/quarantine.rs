@@ -13,8 +13,8 @@ use blockraft_primitives::NodeId;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The number of reviews for which an unconfirmed member waits for further voters, before it
-/// completes a majority.
+/// The number of reviews after which an unconfirmed member leaves quarantine, if no voter
+/// contradicts it and the responding voters form a majority only with it.
 const NEEDED_REVIEW_COUNT: u32 = 40;
 
 /// The id of a log entry. Ids are ordered by term first, and ascend within a log.
@@ -29,36 +29,36 @@ pub struct EntryId {
 /// A leader in one of its terms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaderId {
-    /// The term.
+    /// The Raft term in which the node leads.
     pub term: u64,
     /// The leader's Raft id.
     pub node: NodeId,
 }
 
-/// The treatment of a leader's message.
+/// How a member handles a Raft message from a leader, depending on its quarantine state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Admission {
     /// Raft handles the message.
     Follow,
     /// Raft sees only the leader's vote, and the message is refused.
     Observe,
-    /// The message is refused unseen, so that the leader's lease expires. A majority has confirmed
-    /// this member against it, or its chain is invalid.
+    /// The message is refused without reaching Raft, so that the leader's lease expires. A majority
+    /// has confirmed this member against that leader, or the leader's chain is invalid.
     Ignore,
 }
 
-/// A log in relation to another member's committed entries.
+/// The result of comparing a Raft log with another member's committed entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LogMatch {
-    /// The log holds them, or may still receive them.
+    /// The log holds the committed entries, or may still receive them.
     Agrees,
-    /// The log has other entries.
+    /// The log has different entries in place of the committed ones.
     Contradicts,
-    /// The log does not reach back to them.
+    /// The log has been purged past the committed entries, so they cannot be compared.
     Purged,
 }
 
-/// Read access to the ids of a member's log.
+/// Read access to the entry ids of a member's Raft log.
 pub trait LogView {
     /// Returns the term of the member's vote.
     fn voted_term(&self) -> Option<u64>;
@@ -66,7 +66,7 @@ pub trait LogView {
     fn purged(&self) -> Option<EntryId>;
     /// Returns the last entry that is known to be committed.
     fn committed(&self) -> Option<EntryId>;
-    /// Returns the last entry.
+    /// Returns the id of the last log entry.
     fn last(&self) -> Option<EntryId>;
     /// Returns the id at an index, from the purged entry to the last one.
     fn id_at(&self, index: u64) -> Option<EntryId>;
@@ -85,15 +85,15 @@ pub trait LogView {
 
     /// Compares another member's [`Self::fingerprint`] with this log.
     fn compare(&self, fingerprint: &[EntryId]) -> LogMatch {
-        let (Some(theirs), Some(last)) = (fingerprint.last(), self.last()) else {
+        let (Some(peer_committed), Some(last)) = (fingerprint.last(), self.last()) else {
             return LogMatch::Agrees;
         };
         // A member that is merely behind may hold uncommitted entries of a deposed leader, which
         // Raft will overwrite.
-        let end = if last.term < theirs.term { self.committed() } else { Some(last) };
+        let end = if last.term < peer_committed.term { self.committed() } else { Some(last) };
         if end.is_some_and(|end| fingerprint.iter().any(|id| contradicts(self, end, *id))) {
             LogMatch::Contradicts
-        } else if self.purged().is_some_and(|purged| theirs.index < purged.index) {
+        } else if self.purged().is_some_and(|purged| peer_committed.index < purged.index) {
             LogMatch::Purged
         } else {
             LogMatch::Agrees
@@ -108,7 +108,7 @@ pub struct Quarantine {
     rival: Option<LeaderId>,
     contradicted_by: BTreeSet<NodeId>,
     /// The voters whose logs contradicted this member in the last review. Electing one would only
-    /// renew the quarantine.
+    /// restart the quarantine.
     other_logs: BTreeSet<NodeId>,
     /// The number of consecutive reviews in which no voter refuted this member, and the others were
     /// no majority without it.
@@ -139,7 +139,7 @@ impl Quarantine {
     }
 
     /// Returns the voters that contradicted this member in the last review. It is empty without a
-    /// quarantine or a rival.
+    /// quarantine or a conflicting leader.
     pub fn contradicted_by(&self) -> &BTreeSet<NodeId> {
         &self.contradicted_by
     }
@@ -167,7 +167,8 @@ impl Quarantine {
             if self.differs(leader.node)
                 || committed.is_some_and(|end| ids.any(|id| contradicts(log, end, id)))
             {
-                (self.is_active, self.rival) = (true, Some(leader));
+                self.is_active = true;
+                self.rival = Some(leader);
             }
         }
         if self.is_active { Admission::Observe } else { Admission::Follow }
@@ -188,9 +189,9 @@ impl Quarantine {
                 confirms(*responses.get(&id)?, *self.relations.get(&id)?)
             }
         };
-        let other_logs =
+        let conflicting_voters =
             view.voters().filter(|id| responses.get(id) == Some(&LogMatch::Contradicts));
-        self.other_logs = other_logs.collect();
+        self.other_logs = conflicting_voters.collect();
         // Voters that can neither confirm nor refute this member must not keep it out of a majority
         // that needs it.
         let is_needed = self.rival.is_none()
@@ -205,8 +206,8 @@ impl Quarantine {
         {
             self.is_active = false;
         } else if self.rival.is_some() && view.is_majority(|id| verdict(id) == Some(false)) {
-            // A voter that was far behind confirms any history, and may have continued with the
-            // rival's since.
+            // A voter that was far behind confirms any history, and may have continued with that of
+            // the conflicting leader since.
             self.is_active = true;
         }
         self.rival.take_if(|rival| rival.term < view.term || verdict(rival.node) == Some(true));
@@ -237,7 +238,7 @@ fn confirms(log: LogMatch, state: StateRelation) -> Option<bool> {
 /// Returns whether a log that holds `id` cannot also hold the entries of `log` up to `end`.
 fn contradicts(log: &(impl LogView + ?Sized), end: EntryId, id: EntryId) -> bool {
     if id.index <= end.index {
-        id > end || log.id_at(id.index).is_some_and(|own| own != id)
+        id > end || log.id_at(id.index).is_some_and(|local| local != id)
     } else {
         id < end
     }

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 /// A membership change that can be decided without contacting other machines.
 #[derive(Debug, PartialEq, Eq)]
 pub enum DueChange {
-    /// The second step of a change.
+    /// Complete an interrupted membership change by leaving joint consensus.
     Completion,
     /// A machine that lost its log has caught up: its new id replaces its old ids as a voter.
     Return {
@@ -19,7 +19,7 @@ pub enum DueChange {
     },
 }
 
-/// The decision about a node that answers at a member's address but is not that member.
+/// The decision about a node that responds at a member's address but is not that member.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// The node is a known machine that has lost its log: add it as a learner.
@@ -45,12 +45,13 @@ pub fn due_change(view: &MembershipView<'_>) -> Option<DueChange> {
     }
     let learners = view.members.iter().filter(|member| !member.voter);
     learners.filter(|learner| has_caught_up(view, learner)).find_map(|learner| {
-        let of_machine =
+        let is_same_machine =
             |m: &&MemberStatus| m.voter && node_number(m.id) == node_number(learner.id);
-        let before: Vec<_> = view.members.iter().filter(of_machine).collect();
-        let are_gone = !before.is_empty() && before.iter().all(|m| m.answers == Some(false));
-        let instead_of = before.iter().map(|m| m.id).collect();
-        are_gone.then_some(DueChange::Return { id: learner.id, instead_of })
+        let old_voters: Vec<_> = view.members.iter().filter(is_same_machine).collect();
+        let are_unresponsive =
+            !old_voters.is_empty() && old_voters.iter().all(|m| m.answers == Some(false));
+        let instead_of = old_voters.iter().map(|m| m.id).collect();
+        are_unresponsive.then_some(DueChange::Return { id: learner.id, instead_of })
     })
 }
 
@@ -64,17 +65,17 @@ pub fn has_caught_up(view: &MembershipView<'_>, learner: &MemberStatus) -> bool 
             .is_some_and(|at| last.saturating_sub(at) <= PROMOTED_LAG_ENTRY_COUNT_MAX)
 }
 
-/// Decides how to treat the node `found` at the address of the member with this number.
-pub fn classify(view: &MembershipView<'_>, number: u64, found: &Introduction) -> Verdict {
+/// Decides how to treat a node that responds at the address of the member with this number.
+pub fn classify(view: &MembershipView<'_>, number: u64, introduction: &Introduction) -> Verdict {
     let ids: BTreeSet<NodeId> = view.members.iter().map(|member| member.id).collect();
-    if ids.contains(&found.id) {
+    if ids.contains(&introduction.id) {
         return Verdict::Known;
     }
-    let got = node_number(found.id);
+    let got = node_number(introduction.id);
     if got != number {
         return Verdict::Refuse(format!("node {got} answers at the address of node {number}"));
     }
-    if !found.members.is_empty() && found.members.keys().all(|id| !ids.contains(id)) {
+    if !introduction.members.is_empty() && introduction.members.keys().all(|id| !ids.contains(id)) {
         return Verdict::Refuse(format!(
             "node {number} has a chain of its own, founded apart from this cluster: stop it, save and then remove its data directory, and it joins when it starts again"
         ));
@@ -98,7 +99,8 @@ mod tests {
         MemberStatus { id, member, voter, matched_index: matched, answers: Some(answers) }
     }
 
-    /// Node 1 leads; node 3 has lost its log and is there again under a new id.
+    /// Returns a cluster in which node 1 leads, and node 3 has lost its log and returned under a
+    /// new id.
     fn cluster(returned: MemberStatus) -> [MemberStatus; 4] {
         [
             member(1, true, Some(1000), true),
@@ -146,16 +148,16 @@ mod tests {
         let status = view(&known);
         let check = |id, members: &[NodeId], expected| {
             let members = members.iter().map(|id| (*id, String::new())).collect();
-            let found = Introduction { id, members, ..Introduction::default() };
-            assert_eq!(classify(&status, 3, &found), expected);
+            let introduction = Introduction { id, members, ..Introduction::default() };
+            assert_eq!(classify(&status, 3, &introduction), expected);
         };
-        let take_in = || Verdict::TakeIn { instead_of: BTreeSet::from([before]) };
-        check(made(3, 8), &[], take_in());
-        check(made(3, 8), &[1, 3], take_in());
+        let add_learner = || Verdict::TakeIn { instead_of: BTreeSet::from([before]) };
+        check(made(3, 8), &[], add_learner());
+        check(made(3, 8), &[1, 3], add_learner());
         check(3, &[1, 2, 3], Verdict::Known);
         let other = "node 4 answers at the address of node 3";
         check(made(4, 8), &[], Verdict::Refuse(other.to_owned()));
-        let apart = "node 3 has a chain of its own, founded apart from this cluster: stop it, save and then remove its data directory, and it joins when it starts again";
-        check(made(3, 8), &[made(3, 8)], Verdict::Refuse(apart.to_owned()));
+        let split_brain = "node 3 has a chain of its own, founded apart from this cluster: stop it, save and then remove its data directory, and it joins when it starts again";
+        check(made(3, 8), &[made(3, 8)], Verdict::Refuse(split_brain.to_owned()));
     }
 }

@@ -1,10 +1,10 @@
-//! The precedence between a cluster of one member and other clusters of the same name.
+//! Resolves a split brain between a single-member cluster and other clusters of the same name.
 
 use crate::Introduction;
 use blockraft_primitives::node_number;
 use std::cmp::Reverse;
 
-/// The result of one search for other clusters.
+/// The result of a single-member cluster's search for other clusters of the same name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SearchOutcome {
     /// No other cluster takes precedence, so clients may be served.
@@ -12,28 +12,29 @@ pub enum SearchOutcome {
     /// Search again before serving. The other node may be about to serve, after a search in which
     /// it could not reach this one.
     Repeat,
-    /// Hold clients back, because another cluster exists but has no leader.
+    /// Do not serve clients yet, because another cluster exists but has no leader.
     Wait {
-        /// The number of a node of that cluster.
+        /// The node number of a member of the other cluster.
         rival: u64,
     },
     /// Stop serving, and join the other cluster unless a client has used this chain.
     Yield {
-        /// The number of a node of that cluster.
+        /// The node number of a member of the other cluster.
         rival: u64,
     },
 }
 
-/// The state of a node's search for other clusters.
+/// Decides whether a single-member cluster serves clients or yields to another cluster.
 #[derive(Debug, Default)]
 pub struct SoleMember {
     has_prevailed: bool,
 }
 
 impl SoleMember {
-    /// Concludes a search in which `others` have responded.
-    pub fn end_search(&mut self, own: &Introduction, others: &[Introduction]) -> SearchOutcome {
-        let decisions = others.iter().filter_map(|it| Some((decide(own, it)?, node_number(it.id))));
+    /// Concludes a search for other clusters, in which `peers` have responded.
+    pub fn end_search(&mut self, local: &Introduction, peers: &[Introduction]) -> SearchOutcome {
+        let decisions =
+            peers.iter().filter_map(|it| Some((decide(local, it)?, node_number(it.id))));
         match decisions.max() {
             Some((Decision::Yield, rival)) => SearchOutcome::Yield { rival },
             Some((Decision::Wait, rival)) => SearchOutcome::Wait { rival },
@@ -46,7 +47,8 @@ impl SoleMember {
     }
 }
 
-/// The response of a sole member to a node of another cluster, in rising order of urgency.
+/// The reaction of a single-member cluster to a node of another cluster, in rising order of
+/// urgency.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Decision {
     /// The other node must yield.
@@ -59,17 +61,17 @@ enum Decision {
 
 /// Decides which of two clusters yields. Returns `None` if the other node is not in a second
 /// cluster.
-fn decide(own: &Introduction, other: &Introduction) -> Option<Decision> {
-    if other.members.is_empty() || other.members.contains_key(&own.id) || !own.is_alone() {
+fn decide(local: &Introduction, peer: &Introduction) -> Option<Decision> {
+    if peer.members.is_empty() || peer.members.contains_key(&local.id) || !local.is_alone() {
         return None;
     }
-    if other.members.len() > 1 {
-        return Some(if other.leader.is_some() { Decision::Yield } else { Decision::Wait });
+    if peer.members.len() > 1 {
+        return Some(if peer.leader.is_some() { Decision::Yield } else { Decision::Wait });
     }
     let rank = |node: &Introduction| {
         (!node.usage.is_held, !node.usage.is_unused, Reverse((node_number(node.id), node.id)))
     };
-    Some(if rank(own) > rank(other) { Decision::Prevail } else { Decision::Yield })
+    Some(if rank(local) > rank(peer) { Decision::Prevail } else { Decision::Yield })
 }
 
 #[cfg(test)]
@@ -102,12 +104,15 @@ mod tests {
 
     #[test]
     fn single_node_cluster_gives_way_to_a_multi_node_cluster_that_has_a_leader() {
-        let own = node(1, &[1], false, false);
-        let living = node(2, &[2, 3], false, true);
-        assert_eq!(decide(&own, &living), Some(Decision::Yield));
-        assert_eq!(decide(&own, &Introduction { leader: None, ..living }), Some(Decision::Wait));
-        assert_eq!(decide(&own, &node(2, &[], false, true)), None, "a node without a log");
-        assert_eq!(decide(&own, &node(2, &[1, 2], false, true)), None, "a removed member");
-        assert_eq!(decide(&own, &own), None, "its own address");
+        let local = node(1, &[1], false, false);
+        let with_leader = node(2, &[2, 3], false, true);
+        assert_eq!(decide(&local, &with_leader), Some(Decision::Yield));
+        assert_eq!(
+            decide(&local, &Introduction { leader: None, ..with_leader }),
+            Some(Decision::Wait)
+        );
+        assert_eq!(decide(&local, &node(2, &[], false, true)), None, "a node without a log");
+        assert_eq!(decide(&local, &node(2, &[1, 2], false, true)), None, "a removed member");
+        assert_eq!(decide(&local, &local), None, "its own address");
     }
 }

@@ -9,7 +9,7 @@ use blockraft_primitives::{Leaderships, LogPosition};
 /// The part of the log that a state has applied.
 #[derive(Clone, Copy, Debug)]
 pub struct AppliedLog<'a> {
-    /// The leaderships up to `position`.
+    /// The leadership table up to the last applied entry.
     pub leaderships: &'a Leaderships,
     /// The last applied entry.
     pub position: Option<LogPosition>,
@@ -18,37 +18,37 @@ pub struct AppliedLog<'a> {
 /// Whether a pulled state has applied all entries that a member has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Continuity {
-    /// It has.
+    /// The pulled state has applied all of the member's entries.
     Proven,
-    /// It comes from a log that lacks some of them, or only one of the two states has rejected the
-    /// block of such an entry.
+    /// The pulled state comes from a log that lacks some of the member's entries, or only one of
+    /// the two states has rejected the block of such an entry.
     Broken,
-    /// The leaderships do not show it, usually because the member's position is from before they
-    /// were recorded.
+    /// The leadership tables are inconclusive, usually because the member's position is from before
+    /// they were recorded.
     Unknown,
 }
 
-/// A member's head in relation to a pulled chain.
+/// Whether the chain pulled by a state transfer contains the member's head.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HeadStatus {
-    /// The pulled chain has it, or is known to have had it.
+    /// The pulled chain has the member's head, or is known to have had it.
     Continued,
-    /// The pulled chain has another block at its height, or is shorter.
+    /// The pulled chain has another block at the height of the member's head, or is shorter.
     Replaced,
-    /// The pulled chain has no blocks as old as it.
+    /// The pulled chain has no blocks as old as the member's head.
     Unknown,
 }
 
 /// The comparison of a member's state with the pulled state that is to replace it.
 #[derive(Clone, Copy, Debug)]
 pub struct PulledComparison {
-    /// The comparison of the logs.
+    /// Whether the pulled state has applied all of the member's log entries.
     pub continuity: Continuity,
-    /// The comparison of the heads.
+    /// Whether the pulled chain contains the member's head.
     pub head: HeadStatus,
     /// Whether a log entry may unwind blocks of the chain.
     pub can_unwind: bool,
-    /// Whether the member keeps all blocks or all states, and the pulled state lacks old ones.
+    /// Whether the member retains all blocks or all states, and the pulled state lacks old ones.
     pub lacks_history: bool,
 }
 
@@ -64,12 +64,13 @@ pub enum RetirementCause {
 }
 
 impl AppliedLog<'_> {
-    /// Returns whether this log, which is that of a pulled state, continues `own`.
-    pub fn continuity_with(&self, own: AppliedLog<'_>) -> Continuity {
-        let (Some(end), Some(position)) = (self.position, own.position) else {
+    /// Returns whether this log, which is that of a pulled state, continues the member's `local`
+    /// log.
+    pub fn continuity_with(&self, local: AppliedLog<'_>) -> Continuity {
+        let (Some(end), Some(position)) = (self.position, local.position) else {
             return Continuity::Unknown;
         };
-        let Some(latest) = own.leaderships.last().filter(|_| position.index <= end.index) else {
+        let Some(latest) = local.leaderships.last().filter(|_| position.index <= end.index) else {
             return Continuity::Unknown;
         };
         let Some(shared) = self.leaderships.of_term(latest.term).filter(|it| it.matches(latest))
@@ -95,7 +96,7 @@ impl AppliedLog<'_> {
 
     /// Returns whether the entry at `index` is known to be of a later term than `term`, whose end
     /// is not recorded. The entry before the next recorded leadership then has a later term, like
-    /// the one that a recovery or a restore appends.
+    /// the one that a cluster recovery or a restore appends.
     fn has_left_term_at(&self, term: u64, index: u64) -> bool {
         let last_term = self.leaderships.last().map_or(term, |it| it.term);
         let next = (term + 1..=last_term).find_map(|later| self.leaderships.of_term(later));
@@ -119,7 +120,7 @@ impl PulledComparison {
 }
 
 impl RetirementCause {
-    /// Returns the text for the operator.
+    /// Returns the explanation of the retirement that is shown to the operator.
     pub fn reason(self) -> &'static str {
         match self {
             Self::Diverged => "the cluster continued with another chain",
@@ -154,17 +155,17 @@ mod tests {
         (leaderships, applied)
     }
 
-    fn continuity(own: &str, pulled: &str) -> Continuity {
-        let own = apply(own);
+    fn continuity(local: &str, pulled: &str) -> Continuity {
+        let local = apply(local);
         let pulled = apply(pulled);
         AppliedLog { leaderships: &pulled.0, position: pulled.1 }
-            .continuity_with(AppliedLog { leaderships: &own.0, position: own.1 })
+            .continuity_with(AppliedLog { leaderships: &local.0, position: local.1 })
     }
 
     #[test]
     fn continuity_is_proven_only_for_a_prefix_of_the_pulled_log() {
         use Continuity::{Broken, Proven, Unknown};
-        for (claim, own, pulled, expected) in [
+        for (claim, local, pulled, expected) in [
             ("the same leadership", "1..", "1....", Proven),
             ("the end of an earlier leadership", "1..", "1..2.3.", Proven),
             ("a leader's first entry", "1.2", "1.23.", Proven),
@@ -191,7 +192,7 @@ mod tests {
             ("a wrong root of a leader without an id", "1.-.", "1.-!.", Broken),
             ("a wrong root before the upgrade", "-.", "-!a..", Unknown),
         ] {
-            assert_eq!(continuity(own, pulled), expected, "{claim}");
+            assert_eq!(continuity(local, pulled), expected, "{claim}");
         }
         assert_eq!(continuity("1", &"1".repeat(LEADERSHIP_COUNT_MAX)), Proven);
         assert_eq!(continuity("1", &"1".repeat(LEADERSHIP_COUNT_MAX + 1)), Unknown);

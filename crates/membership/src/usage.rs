@@ -1,4 +1,4 @@
-//! Decides whether a client has used a chain since it was founded or restored.
+//! Decides whether a client has used a chain since it was bootstrapped or restored.
 
 use blockraft_primitives::AdmissionId;
 use serde::{Deserialize, Serialize};
@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 /// The number of blocks that one check reads. A chain with more unchecked blocks counts as used.
 const CHECKED_BLOCK_COUNT_MAX: u64 = 20_000;
 
-/// The counters of a chain that clients advance.
+/// The counters of a chain by which client activity is detected.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct UsageMark {
@@ -19,15 +19,15 @@ pub struct UsageMark {
 }
 
 impl UsageMark {
-    /// Returns `now` if no client has used the chain between this mark and `now`.
+    /// Returns the `current` counters if no client has used the chain since these were read.
     ///
     /// The transactions of an instant block take no admission ids, so the blocks are checked too.
     /// `is_empty` returns whether the block at a height is known to have no transactions.
-    pub fn advance(self, now: Self, is_empty: impl Fn(u64) -> bool) -> Option<Self> {
-        let is_unused = Self { height: now.height, ..self } == now
-            && now.height.checked_sub(self.height)? <= CHECKED_BLOCK_COUNT_MAX
-            && (self.height + 1..=now.height).all(is_empty);
-        is_unused.then_some(now)
+    pub fn advance(self, current: Self, is_empty: impl Fn(u64) -> bool) -> Option<Self> {
+        let is_unused = Self { height: current.height, ..self } == current
+            && current.height.checked_sub(self.height)? <= CHECKED_BLOCK_COUNT_MAX
+            && (self.height + 1..=current.height).all(is_empty);
+        is_unused.then_some(current)
     }
 }
 
@@ -37,17 +37,17 @@ mod tests {
 
     #[test]
     fn chain_counts_as_unused_until_a_transaction_dev_rpc_call_or_unwind_occurs() {
-        let mark = UsageMark { next_admission: AdmissionId(4), command_index: 2, height: 10 };
-        for (claim, now, is_unused) in [
-            ("unchanged", mark, true),
-            ("empty blocks", UsageMark { height: 14, ..mark }, true),
-            ("an instant block", UsageMark { height: 20, ..mark }, false),
-            ("an admission", UsageMark { next_admission: AdmissionId(5), ..mark }, false),
-            ("a test method", UsageMark { command_index: 30, ..mark }, false),
-            ("an unwind", UsageMark { height: 9, ..mark }, false),
+        let counters = UsageMark { next_admission: AdmissionId(4), command_index: 2, height: 10 };
+        for (claim, current, is_unused) in [
+            ("unchanged", counters, true),
+            ("empty blocks", UsageMark { height: 14, ..counters }, true),
+            ("an instant block", UsageMark { height: 20, ..counters }, false),
+            ("an admission", UsageMark { next_admission: AdmissionId(5), ..counters }, false),
+            ("a test method", UsageMark { command_index: 30, ..counters }, false),
+            ("an unwind", UsageMark { height: 9, ..counters }, false),
         ] {
-            let advanced = mark.advance(now, |height| ![10, 15].contains(&height));
-            assert_eq!(advanced, is_unused.then_some(now), "{claim}");
+            let advanced = counters.advance(current, |height| ![10, 15].contains(&height));
+            assert_eq!(advanced, is_unused.then_some(current), "{claim}");
         }
     }
 }

@@ -3,3 +3,4 @@
 pub mod backup;
 pub mod operator;
 pub(crate) mod reporter;
+mod socket;

@@ -1,5 +1,5 @@
-//! This node's chain: the store, the trie and the pool, on which the `replica` crate's decisions
-//! are carried out.
+//! This node's chain: the store, the trie and the pool, to which the `replica` crate's decisions
+//! are applied.
 //!
 //! [`Chain`] applies log entries in log order. [`HeadTrie`] keeps the state trie, which may be some
 //! blocks ahead on a leader. [`BlockBuilder`] executes the blocks that the leader plans.
@@ -43,45 +43,47 @@ use divergence::Divergence;
 use pool_threads::PoolThreads;
 use read_ahead::ReadAhead;
 
-/// Applies log entries to state, trie and pool.
+/// This member's replicated state machine: the store, the state trie and the transaction pool, to
+/// which committed log entries are applied.
 pub(crate) struct Chain {
     pub(crate) store: Store,
     pub(crate) pool: Arc<RwLock<Pool>>,
     pool_threads: Option<PoolThreads>,
-    /// How this node builds blocks, unless the settings say otherwise.
+    /// This node's block-building options, which the replicated settings override.
     pub(crate) local: LocalOptions,
     /// Broadcasts each block that is added to or removed from the canonical chain.
     pub(crate) heads: broadcast::Sender<HeadChange>,
     /// The recent changes of the head, for subscriptions that continue here after a failover.
     pub(crate) head_history: HeadHistory,
-    /// Sends the pool's transactions that became executable with an `Admit` entry.
+    /// Broadcasts the pool's transactions that became executable with an `Admit` entry.
     pub(crate) pending: broadcast::Sender<Arc<[Transaction]>>,
-    /// The safe and final blocks that a consensus client named last.
+    /// The safe and finalized blocks of the last forkchoice update.
     pub(crate) finality: watch::Sender<Finality>,
-    /// Work done for other members.
+    /// Counters of the work that this node has done for other members.
     pub(crate) shared_work: SharedWorkTotals,
     /// Payloads and build requests received from a consensus client, as recorded in the log.
     pub(crate) named: Mutex<PayloadStore>,
     /// Payloads that this member found invalid.
     pub(crate) bad_blocks: Arc<BadBlocks>,
-    /// Times of the events in the last blocks.
+    /// Timestamps of the processing stages of recent blocks and their transactions.
     pub(crate) timelines: Timelines,
     /// Entries that this node proposed as leader and has not applied yet.
     pub(crate) own_entries: OwnEntries,
     /// Writes with a deadline that this node accepted as leader and has not applied yet.
     pub(crate) pending_writes: PendingWrites,
-    /// The heads after the most recent entries. No other lock is acquired while this one is held.
+    /// The chain head after each of the most recent log entries. No other lock is acquired while
+    /// this one is held.
     pub(crate) journal: Mutex<Journal>,
     pub(crate) trie: HeadTrie,
     pub(crate) divergence: Divergence,
     pub(crate) read_ahead: ReadAhead,
-    /// The state of the chain that a fork continues.
+    /// Access to the upstream chain's state, if this chain is a fork.
     base: RwLock<Option<Base>>,
-    /// The base of the fork that the next `Restart` command changes to.
+    /// The upstream state that the next `Restart` command switches the fork to.
     pub(crate) next_base: Mutex<Option<Base>>,
 }
 
-/// Opens the state machine and the block builder over what the store holds: loads the trie, checks
+/// Opens the state machine and the block builder on a store. Loads the trie, checks
 /// it against the head, and loads the pool.
 pub(crate) fn open(
     store: Store,
@@ -129,17 +131,17 @@ impl Chain {
         self.next_block().timing()
     }
 
-    /// Returns the path of a transaction in one of the last blocks, as this node saw it.
+    /// Returns when a transaction of a recent block passed each stage, as this node observed it.
     pub(crate) fn timeline(
         &self,
         transaction: B256,
         node_id: NodeId,
     ) -> Result<Option<TxTimeline>, StorageError> {
-        let Some(place) = self.store.transaction(&transaction)? else { return Ok(None) };
-        let Some(block) = self.store.block(place.block)? else { return Ok(None) };
-        let Some(tx) = block.transactions.get(place.index) else { return Ok(None) };
+        let Some(location) = self.store.transaction(&transaction)? else { return Ok(None) };
+        let Some(block) = self.store.block(location.block)? else { return Ok(None) };
+        let Some(tx) = block.transactions.get(location.index) else { return Ok(None) };
         let partition = PartitionId::of(tx.signer());
-        let found = self.timelines.find(&block.hash(), place.index, partition, node_id);
+        let found = self.timelines.find(&block.hash(), location.index, partition, node_id);
         Ok(found.map(|timeline| TxTimeline {
             transaction_hash: transaction,
             shard: Some(self.store.shard_of(partition.0) as u64),
@@ -181,7 +183,7 @@ impl Chain {
         proof.inspect_err(|error| self.divergence.check(error, None))
     }
 
-    /// The state root after `changes` on top of a block's state.
+    /// Returns the state root that results from applying `changes` to the state of block `number`.
     pub(crate) fn simulated_root(
         &self,
         number: u64,
@@ -210,7 +212,7 @@ impl Chain {
         let executable = pool.content().into_values().flat_map(|sender| sender.executable);
         let arrived: Arc<[Transaction]> =
             executable.filter(|tx| before.by_hash(tx.tx_hash()).is_none()).collect();
-        // Without listeners there is nothing to tell.
+        // Sending fails only if there are no subscribers.
         if !arrived.is_empty() {
             let _ = self.pending.send(arrived);
         }
@@ -243,6 +245,7 @@ mod prefetch;
 mod read_ahead;
 mod replay;
 mod settings;
+mod staged_block;
 #[cfg(test)]
 pub(crate) mod tests;
 mod units;

@@ -25,26 +25,26 @@ impl Clock {
         Self { started: Instant::now() }
     }
 
-    /// Milliseconds since it was made.
+    /// Returns the milliseconds since the clock started.
     fn tick(&self) -> Tick {
         Tick(self.started.elapsed().as_millis() as u64)
     }
 
-    /// Microseconds since it was made.
+    /// Returns the microseconds since the clock started.
     pub(crate) fn micros(&self) -> Micros {
         Micros(self.started.elapsed().as_micros() as u64)
     }
 
-    /// When that many microseconds have passed.
+    /// Returns the instant at which this clock shows `at`.
     pub(crate) fn instant_at(&self, at: Micros) -> std::time::Instant {
         (self.started + Duration::from_micros(at.0)).into_std()
     }
 }
 
-/// The wall clock as it was read once, and the ticks since.
+/// One reading of the wall clock, stored as its offset from the monotonic clock.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WallClock {
-    /// Milliseconds since 1970 at tick 0.
+    /// Unix time at tick 0, in milliseconds.
     start_unix_ms: u64,
 }
 
@@ -54,7 +54,7 @@ pub(crate) struct WallClock {
 #[derive(Clone, Debug)]
 pub(crate) struct BlockClock {
     ticks: Clock,
-    /// The wall clock at tick 0.
+    /// The adopted Unix time at tick 0, in milliseconds.
     start_unix_ms: Arc<AtomicU64>,
 }
 
@@ -71,7 +71,7 @@ impl BlockClock {
         WallClock { start_unix_ms }
     }
 
-    /// The time by a reading, milliseconds since 1970.
+    /// Returns the current Unix time according to `reading`, in milliseconds.
     pub(crate) fn unix_ms(&self, reading: WallClock) -> u64 {
         reading.start_unix_ms + self.ticks.tick().0
     }
@@ -81,7 +81,7 @@ impl BlockClock {
         self.start_unix_ms.store(reading.start_unix_ms, Ordering::Relaxed);
     }
 
-    /// Milliseconds since 1970; 0 before that.
+    /// Returns the system's Unix time in milliseconds, or 0 before 1970.
     pub(crate) fn wall_clock_ms() -> u64 {
         SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
     }
@@ -91,13 +91,13 @@ impl BlockClock {
         ClockReading { tick, unix_ms: self.start_unix_ms.load(Ordering::Relaxed) + tick.0 }
     }
 
-    /// When a tick comes.
+    /// Returns the instant at which a tick is reached.
     pub(crate) fn instant(&self, tick: Tick) -> Instant {
         self.ticks.started + Duration::from_millis(tick.0)
     }
 }
 
-/// Microseconds since a little before it was made, so that none is zero.
+/// A monotonic clock in microseconds. It starts at 1, so that 0 can mean "not measured".
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MicroClock {
     started: std::time::Instant,
@@ -114,13 +114,13 @@ impl MicroClock {
         1 + self.started.elapsed().as_micros() as u64
     }
 
-    /// A time of this clock in microseconds since 1970.
+    /// Converts a time of this clock to Unix microseconds.
     pub(crate) fn unix_micros(&self, at: u64) -> u64 {
         self.started_unix_micros + at
     }
 }
 
-/// The wall clock now: seconds since 1970.
+/// Returns the current Unix time in seconds.
 pub fn unix_seconds() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
 }
@@ -137,7 +137,7 @@ pub(crate) fn measure_run<T>(run: impl FnOnce() -> T) -> (T, RunTime) {
     (result, RunTime { wall_ns, cpu_permille: cpu_permille.unwrap_or(1000) })
 }
 
-/// How long something took.
+/// Measures the time elapsed since its creation.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Stopwatch(std::time::Instant);
 
@@ -146,12 +146,12 @@ impl Stopwatch {
         Self(std::time::Instant::now())
     }
 
-    /// The time since the start.
+    /// Returns the time since the start.
     pub(crate) fn elapsed(self) -> Duration {
         self.0.elapsed()
     }
 
-    /// Nanoseconds since the start.
+    /// Returns the nanoseconds since the start.
     pub(crate) fn elapsed_ns(self) -> u64 {
         self.0.elapsed().as_nanos() as u64
     }

@@ -9,29 +9,29 @@ use blockraft_txpool::SubmissionRules;
 use blockraft_upstream::{EndpointUrl, ForkError, Upstream, UpstreamOptions};
 use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
-/// Milliseconds between Raft heartbeats unless configured.
+/// Default interval between Raft heartbeats, in milliseconds.
 pub const RAFT_HEARTBEAT_MS: u64 = 50;
-/// Shortest Raft election timeout unless configured, milliseconds; the longest is twice that.
+/// Default minimum Raft election timeout, in milliseconds; the maximum is twice that.
 pub const RAFT_ELECTION_MS: u64 = 300;
 
 /// The configuration of a member's services.
 #[derive(Clone, Debug)]
 pub struct ServicesConfig {
-    /// The machine's number. Must be the data directory's own when given.
+    /// The node id that the operator assigned. If given, it must match the data directory's.
     pub node_id: Option<u64>,
     /// An initialised data directory.
     pub datadir: PathBuf,
-    /// Connections to other members, and Raft.
+    /// Options for Raft and for the connections to other members.
     pub raft: RaftOptions,
     /// The properties of the RPC server that the services depend on.
     pub rpc: RpcServerInfo,
-    /// History and memory.
+    /// Options for history retention and memory limits.
     pub storage: StorageOptions,
-    /// Admission, and the blocks that this node builds.
+    /// Options for transaction admission and block building.
     pub blocks: BlocksOptions,
-    /// Makes this a development node.
+    /// Options of a development node; `None` for any other node.
     pub development: Option<DevelopmentOptions>,
-    /// Used if the genesis is that of a fork.
+    /// Options that apply if the genesis is that of a fork of another chain.
     pub fork: ForkOptions,
     /// The chain to follow, if any.
     pub follow: FollowOptions,
@@ -40,7 +40,7 @@ pub struct ServicesConfig {
 /// The properties of a member's RPC server that its services depend on.
 #[derive(Clone, Debug)]
 pub struct RpcServerInfo {
-    /// The port for clients.
+    /// The address at which the RPC server listens for clients.
     pub listen: SocketAddr,
     /// The result of `web3_clientVersion`.
     pub client_version: String,
@@ -55,11 +55,12 @@ pub struct RpcServerInfo {
 pub struct FollowOptions {
     /// One client for each URL that blocks are taken from.
     pub upstreams: Vec<Arc<Upstream>>,
-    /// The client that transactions are passed to, instead of the upstreams.
+    /// The endpoint to which transactions are forwarded, instead of the upstreams.
     pub forwarder: Option<Arc<Upstream>>,
-    /// The time by which the head may be behind the upstream's while this member is ready.
+    /// The maximum lag behind the upstream's head at which this member is still ready.
     pub lag_max: Duration,
-    /// The transitions that the given genesis file adds to the directory's.
+    /// The `config.transitions` entries that the given genesis file adds to those in the data
+    /// directory.
     pub transitions: Vec<blockraft_primitives::Transition>,
 }
 
@@ -75,7 +76,7 @@ impl Default for FollowOptions {
 }
 
 impl FollowOptions {
-    /// Creates the clients. The headers go only to `urls`. Errors on a malformed header.
+    /// Creates the upstream clients. The headers go only to `urls`. Errors on a malformed header.
     pub fn connect(
         urls: Vec<EndpointUrl>,
         headers: &[String],
@@ -85,7 +86,7 @@ impl FollowOptions {
             let options = UpstreamOptions {
                 headers: headers.to_vec(),
                 timeout: Duration::from_secs(10),
-                // The follower decides when to ask again, and at which URL.
+                // The follower decides when to retry, and at which URL.
                 retries: 0,
                 backoff: Duration::from_millis(20),
                 units_per_second: None,
@@ -109,46 +110,46 @@ impl FollowOptions {
 pub struct ForkOptions {
     /// The upstream client. Without one, this member relays its calls through the others.
     pub upstream: Option<Arc<Upstream>>,
-    /// Values that were fetched for the genesis.
+    /// Base values that were already fetched to create the genesis.
     pub known: Vec<BaseValue>,
-    /// Keys that are fetched at the start, so that transfers between local accounts never need the
-    /// upstream.
+    /// Keys that are fetched at the start, so that value transfers between local accounts never
+    /// need the upstream.
     pub preload: Vec<blockraft_upstream::Key>,
-    /// Opens the chains at the upstream's other blocks, for a reset.
+    /// Opens the upstream at another block when the fork is reset.
     pub opener: Option<Arc<dyn blockraft_api::ForkOpener>>,
 }
 
 /// Options for the connections to other members, and for Raft.
 #[derive(Clone, Debug)]
 pub struct RaftOptions {
-    /// The port for other members.
+    /// The address at which this node listens for other members.
     pub listen: SocketAddr,
     /// How connections to other members are secured.
     pub security: Security,
     /// The members that the cluster starts with, by their numbers.
     pub members: Vec<(u64, Member)>,
-    /// Further nodes, which must all report that they have no log before a cluster is founded.
+    /// Further nodes, which must all report that they have no log before a cluster is bootstrapped.
     pub peers: Vec<(u64, Member)>,
-    /// Founds the cluster of `members` if none of them has a log.
+    /// Whether to bootstrap a cluster of `members` if none of them has a log.
     pub bootstrap: bool,
-    /// No earlier cluster can know this node, so a sole member founds its own without listening for
-    /// one.
+    /// Whether no earlier cluster can know this node. A single member then bootstraps its cluster
+    /// without listening for one.
     pub is_standalone: bool,
     /// See [`blockraft_raft::RaftConfig::flushes_in_place`].
     pub flushes_in_place: bool,
     /// Milliseconds between heartbeats.
     pub heartbeat_ms: u64,
-    /// Shortest election timeout, milliseconds.
+    /// Minimum election timeout, in milliseconds.
     pub election_ms: u64,
-    /// Applied log entries between compactions of the Raft log.
+    /// Number of applied log entries between compactions of the Raft log.
     pub snapshot_entry_interval: u64,
-    /// Log entries that a compaction keeps for slightly lagging members.
+    /// Number of log entries that a compaction retains for slightly lagging members.
     pub log_entries_kept: u64,
 }
 
 impl RaftOptions {
-    /// Returns whether the node with this number would found a cluster on an empty data directory
-    /// without asking any other node.
+    /// Returns whether the node with this number would bootstrap a cluster on an empty data
+    /// directory without querying any other node.
     pub(crate) fn founds_unasked(&self, number: u64) -> bool {
         let mut known = self.members.iter().chain(&self.peers);
         self.bootstrap
@@ -157,7 +158,7 @@ impl RaftOptions {
             && known.all(|(other, _)| *other == number)
     }
 
-    /// The defaults for a member that listens at `listen`.
+    /// Returns the default options for a member that listens at `listen`.
     pub fn new(listen: SocketAddr, members: Vec<(u64, Member)>) -> Self {
         Self {
             listen,
@@ -175,20 +176,20 @@ impl RaftOptions {
     }
 }
 
-/// Options for history and memory.
+/// Storage options: history retention and memory limits.
 #[derive(Clone, Debug, Default)]
 pub struct StorageOptions {
-    /// Blocks whose state can be read back.
+    /// Number of recent blocks whose state remains readable.
     pub history_blocks: Option<u64>,
-    /// Last blocks that are kept with their receipts; all when absent. A block whose state is kept
-    /// stays.
+    /// Number of recent blocks that are retained with their receipts; all if `None`. A block whose
+    /// state is retained is never pruned.
     pub blocks_kept: Option<u64>,
-    /// Memory that the state trie may hold, bytes. The least recently used branches are evicted and
+    /// Memory limit of the state trie, in bytes. The least recently used branches are evicted and
     /// read from disk on demand.
     pub trie_memory_bytes: Option<usize>,
-    /// `--trie-checkpoint` was given. It has no effect, and the node says so.
+    /// Whether `--trie-checkpoint` was given. It has no effect, and the node logs a warning.
     pub trie_checkpoint: bool,
-    /// The chain ends with the process, so nothing of it is flushed to disk.
+    /// Whether the chain is discarded when the process exits. Nothing is then flushed to disk.
     pub is_temporary: bool,
 }
 
@@ -198,9 +199,11 @@ pub struct BlocksOptions {
     /// Milliseconds between blocks, unless a setting says otherwise; the genesis file's when
     /// absent.
     pub block_time_ms: Option<u64>,
-    /// Receives priority fees, unless a setting says otherwise; the genesis file's when absent.
+    /// The account that receives priority fees, unless a setting says otherwise; the genesis file's
+    /// when absent.
     pub fee_recipient: Option<Address>,
-    /// Threads that execute blocks and compute their roots; as many as there are cores when absent.
+    /// Number of threads that execute blocks and compute their roots; as many as there are cores
+    /// when absent.
     pub threads: Option<usize>,
     /// Whether other members execute parts of a block.
     pub distribution: Distribution,
@@ -213,7 +216,7 @@ pub struct BlocksOptions {
 }
 
 impl Default for BlocksOptions {
-    /// The node does all work itself.
+    /// Returns options with which the node shares no work with other members.
     fn default() -> Self {
         Self {
             block_time_ms: None,
@@ -232,6 +235,6 @@ impl Default for BlocksOptions {
 pub struct DevelopmentOptions {
     /// The state of the chain that a temporary fork continues; its values stay out of the log.
     pub base: Option<blockraft_upstream::Base>,
-    /// Opens the chains that a reset can change to; only for a temporary chain.
+    /// Opens the upstream chain that a reset switches to; only for a temporary chain.
     pub fork_opener: Option<Arc<dyn blockraft_api::ForkOpener>>,
 }

@@ -23,14 +23,14 @@ use serde::{Deserialize, Serialize};
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout};
 
-/// How long a chain may stand still while blocks are awaited.
+/// How long a mining command waits for the next applied entry before it fails.
 const STANDSTILL: Duration = Duration::from_secs(10);
 
-/// The leader's response to a command.
+/// The leader's response to a development command.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Answer {
     Applied(DevelopmentReply),
-    /// Nothing was written.
+    /// The member cannot propose the command now. Nothing was written to the log.
     NotLeader,
     /// The outcome is unknown: the entry may still be committed.
     Unknown,
@@ -61,7 +61,7 @@ impl LeaderRequest for DevelopmentCommand {
     }
 }
 
-/// Carries out clients' commands for a development chain.
+/// Executes the commands of test methods on a development chain, through the leader.
 #[derive(Clone, Debug)]
 pub(crate) struct DevelopmentService {
     pub(crate) chain: Arc<Chain>,
@@ -70,7 +70,7 @@ pub(crate) struct DevelopmentService {
 }
 
 impl DevelopmentService {
-    /// Has the cluster carry out a command, and waits until this member has its result.
+    /// Has the cluster execute a command, and waits until this member has applied it.
     pub(crate) async fn carry_out(
         self,
         command: DevelopmentCommand,
@@ -94,23 +94,23 @@ impl DevelopmentService {
             }
         }
         let deadline = Instant::now() + Duration::from_millis(LEADER_WAIT_MS);
-        let here = || self.propose(command.clone());
-        let reply = match self.peers.at_leader(&command, here, deadline).await {
-            Ok(Answer::Applied(reply)) => reply,
+        let propose_locally = || self.propose(command.clone());
+        let response = match self.peers.at_leader(&command, propose_locally, deadline).await {
+            Ok(Answer::Applied(response)) => response,
             Err(LeaderError::NoLeader) => return Err(DevelopmentError::NoLeader),
             Ok(_) | Err(_) => return Err(DevelopmentError::OutcomeUnknown),
         };
-        self.follow(&reply).await?;
-        Ok(reply.outcome)
+        self.follow(&response).await?;
+        Ok(response.outcome)
     }
 
-    /// Responds to another member.
+    /// Proposes a command that another member has forwarded, and returns the encoded response.
     pub(crate) async fn respond(&self, request: &[u8]) -> Result<Bytes, HandlerError> {
         Ok(wire::to_json(&self.propose(wire::from_json(request)?).await))
     }
 
-    /// Puts a command into the log, if this node leads. The first one waits until the members have
-    /// agreed on what the chain is for.
+    /// Proposes a command to the log, if this node leads. Until the replicated settings say that
+    /// this is a development chain, the caller is made to retry.
     async fn propose(&self, command: DevelopmentCommand) -> Answer {
         if !self.chain.store.settings().is_for_development() {
             return Answer::NotLeader;
@@ -128,8 +128,8 @@ impl DevelopmentService {
                 return Answer::NotLeader;
             }
             if let Some(reason) = refusal() {
-                let (index, outcome) =
-                    (*self.peers.progress.borrow(), DevelopmentOutcome::Refused(reason));
+                let outcome = DevelopmentOutcome::Refused(reason);
+                let index = *self.peers.progress.borrow();
                 return Answer::Applied(DevelopmentReply { index, outcome });
             }
         }
@@ -137,20 +137,21 @@ impl DevelopmentService {
         let entry = LogEntry::Development(Box::new(entry)).encode();
         let output = self.chain.pending_writes.propose(&self.peers.raft, entry.into()).await;
         match output.map(Output::downcast) {
-            Ok(Some(EntryResult::Development(reply))) => Answer::Applied(reply),
+            Ok(Some(EntryResult::Development(response))) => Answer::Applied(response),
             Err(ProposeError::NotLeader { .. }) => Answer::NotLeader,
             Ok(_) | Err(_) => Answer::Unknown,
         }
     }
 
-    async fn follow(&self, reply: &DevelopmentReply) -> Result<(), DevelopmentError> {
+    /// Waits until this member has applied the command's entry and the blocks that it requested.
+    async fn follow(&self, response: &DevelopmentReply) -> Result<(), DevelopmentError> {
         let mut progress = self.peers.progress.clone();
-        let until = match reply.outcome {
+        let until = match response.outcome {
             DevelopmentOutcome::Mining { until } => until,
             _ => 0,
         };
         let deadline = Instant::now() + Duration::from_millis(LEADER_WAIT_MS);
-        let applied = self.peers.wait_for_index(reply.index, deadline).await;
+        let applied = self.peers.wait_for_index(response.index, deadline).await;
         applied.map_err(|_| DevelopmentError::Behind)?;
         // A revert cancels the requested blocks, so the head may never reach `until`.
         let is_mining = || {
@@ -174,7 +175,7 @@ mod tests {
     fn dev_command_wire_format_is_stable() {
         let command = DevelopmentCommand::Rollback { depth: 2 };
         wire::golden(Kind::Development, "request", &PeerRequest::encode(&command));
-        let reply = DevelopmentReply { index: 7, outcome: DevelopmentOutcome::Snapshot(1) };
-        wire::golden(Kind::Development, "response", &wire::to_json(&Answer::Applied(reply)));
+        let response = DevelopmentReply { index: 7, outcome: DevelopmentOutcome::Snapshot(1) };
+        wire::golden(Kind::Development, "response", &wire::to_json(&Answer::Applied(response)));
     }
 }

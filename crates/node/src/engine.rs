@@ -47,7 +47,7 @@ use tokio::{sync::mpsc, task::JoinError, time::Instant};
 /// Maximum number of attempts when a concurrent head change invalidates a plan.
 const PLAN_ATTEMPTS_MAX: usize = 5;
 
-/// The task's state.
+/// The task that serves Engine API calls, one at a time.
 pub(crate) struct Engine {
     chain: Arc<Chain>,
     builder: Arc<BlockBuilder>,
@@ -59,12 +59,18 @@ pub(crate) struct Engine {
     announced: BTreeMap<B256, Proposal>,
     /// The head that this member's consensus client requested last.
     client_head: B256,
-    /// The last head that no member knew.
+    /// The last requested head that no member knew, so that it is logged only once.
     unknown_head: B256,
 }
 
-/// A block with its hash, and its access list from Amsterdam on.
-type GivenPayload<'a> = (B256, &'a Block<TxEnvelope>, Option<&'a BlockAccessList>);
+/// A block from outside the cluster that is to be validated.
+#[derive(Clone, Copy)]
+struct PayloadInput<'a> {
+    hash: B256,
+    block: &'a Block<TxEnvelope>,
+    /// The block access list, from Amsterdam on.
+    access_list: Option<&'a BlockAccessList>,
+}
 
 impl Engine {
     pub(crate) fn new(builder: Arc<BlockBuilder>, peers: &Peers, spawner: &Spawner) -> Self {
@@ -86,14 +92,15 @@ impl Engine {
     }
 
     /// Serves calls until all senders are dropped. A call whose client has given up is skipped, and
-    /// a reply may have no receiver.
+    /// a response may have no receiver.
     pub(crate) async fn run(mut self, mut calls: mpsc::Receiver<EngineCall>) {
         while let Some(call) = calls.recv().await {
             match call {
                 EngineCall::NewPayload { hash, block, access_list, reply } => {
                     if let Some((reply, deadline)) = reply.begin() {
-                        let given = (hash, &*block, access_list.as_ref());
-                        let _ = reply.send(self.new_payload(given, deadline).await);
+                        let payload =
+                            PayloadInput { hash, block: &block, access_list: access_list.as_ref() };
+                        let _ = reply.send(self.new_payload(payload, deadline).await);
                     }
                 }
                 EngineCall::Forkchoice { state, build, reply } => {
@@ -114,9 +121,10 @@ impl Engine {
     /// reported as valid only once a majority has it, so that any member can make it the head.
     async fn new_payload(
         &mut self,
-        (hash, block, access_list): GivenPayload<'_>,
+        payload: PayloadInput<'_>,
         deadline: Instant,
     ) -> Result<PayloadStatus, EngineError> {
+        let PayloadInput { hash, block, access_list } = payload;
         if self.committed(&hash)?.is_some() {
             return Ok(valid(hash));
         }
@@ -134,21 +142,21 @@ impl Engine {
                 }
             },
         };
-        let named = || named_payload(hash, block, access_list.map(alloy_rlp::encode));
-        let proposal = self.announce(hash, named, deadline);
+        let submitted = || named_payload(hash, block, access_list.map(alloy_rlp::encode));
+        let proposal = self.announce(hash, submitted, deadline);
         let status = match branch {
             None => valid(hash),
-            Some(branch) => tokio::task::block_in_place(|| {
-                self.execute_on_branch((hash, block, access_list), branch)
-            })?,
+            Some(branch) => {
+                tokio::task::block_in_place(|| self.execute_on_branch(payload, branch))?
+            }
         };
         if status.is_valid() {
-            self.confirm(proposal, named, deadline).await?;
+            self.confirm(proposal, submitted, deadline).await?;
         }
         Ok(status)
     }
 
-    /// The verdict on a payload that is known to be invalid, or whose parent is.
+    /// Returns the `INVALID` status if the payload or its parent is already known to be invalid.
     fn known_invalid(&mut self, hash: B256, parent: B256) -> Option<PayloadStatus> {
         if let Some(known) = self.payloads.get_invalid(&hash) {
             return Some(invalid(known));
@@ -164,40 +172,41 @@ impl Engine {
     fn announce(
         &mut self,
         hash: B256,
-        named: impl Fn() -> NamedPayload,
+        submitted: impl Fn() -> NamedPayload,
         deadline: Instant,
     ) -> Option<Proposal> {
         if self.chain.named.lock().get(&hash).is_some() {
             return None;
         }
-        let under_way = self.announced.remove(&hash);
-        Some(under_way.unwrap_or_else(|| self.proposer.announce(named(), deadline)))
+        let pending = self.announced.remove(&hash);
+        Some(pending.unwrap_or_else(|| self.proposer.announce(submitted(), deadline)))
     }
 
     /// Waits until a majority has a payload.
     async fn confirm(
         &self,
         proposal: Option<Proposal>,
-        named: impl Fn() -> NamedPayload,
+        submitted: impl Fn() -> NamedPayload,
         deadline: Instant,
     ) -> Result<(), EngineError> {
         let Some(proposal) = proposal else { return Ok(()) };
         let committed = proposal.await.unwrap_or_else(|error| Err(task_ended(&error)));
         // A proposal that started when the payload was built may have timed out by now.
         if committed.is_err() && Instant::now() < deadline {
-            let again = self.proposer.announce(named(), deadline).await;
-            again.unwrap_or_else(|error| Err(task_ended(&error)))?;
+            let retried = self.proposer.announce(submitted(), deadline).await;
+            retried.unwrap_or_else(|error| Err(task_ended(&error)))?;
             return Ok(());
         }
         committed.map(drop)
     }
 
-    /// Executes a payload on the end of a branch. Blocks while it does.
+    /// Validates and executes a payload at the tip of a branch. Blocks the calling thread.
     fn execute_on_branch(
         &mut self,
-        (hash, block, access_list): GivenPayload<'_>,
+        payload: PayloadInput<'_>,
         mut branch: Branch,
     ) -> Result<PayloadStatus, EngineError> {
+        let PayloadInput { hash, block, .. } = payload;
         let parent = block.header.parent_hash;
         let number = block.header.number;
         for _ in 0..PLAN_ATTEMPTS_MAX {
@@ -207,19 +216,18 @@ impl Engine {
             if depth > ENGINE_REORG_BLOCK_COUNT_MAX {
                 return Ok(PayloadStatus::from_status(PayloadStatusEnum::Accepted));
             }
-            let judged = match tip_header(&self.chain, &branch) {
+            let result = match tip_header(&self.chain, &branch) {
                 Ok(header) if branch.payloads.is_empty() && !self.admits(&header)? => {
                     return Ok(not_terminal(&header));
                 }
                 Ok(header) => {
                     let rules = PayloadRules::new(&self.builder);
-                    let given = (hash, block, access_list);
-                    validate::validate(&self.builder, &rules, &branch, &header, given, None)
+                    validate::validate(&self.builder, &rules, &branch, &header, payload, None)
                         .map(|verdict| (header, verdict))
                 }
                 Err(error) => Err(error),
             };
-            match judged {
+            match result {
                 Ok((_, Verdict::Valid(candidate))) => {
                     self.payloads.insert(*candidate);
                     return Ok(valid(hash));
@@ -248,7 +256,7 @@ impl Engine {
                         || self.committed(&branch.ancestor.1)?.is_none() =>
                 {
                     match self.branch(parent)? {
-                        Some(now) => branch = now,
+                        Some(current_branch) => branch = current_branch,
                         None => return Ok(PayloadStatus::from_status(PayloadStatusEnum::Syncing)),
                     }
                 }
@@ -273,8 +281,8 @@ impl Engine {
         deadline: Instant,
     ) -> Result<Arc<BuiltPayload>, EngineError> {
         if !self.adopt_build(id) {
-            let soon = Instant::now() + Duration::from_millis(ENGINE_BUILD_WAIT_MS);
-            self.proposer.catch_up(soon).await?;
+            let catch_up_deadline = Instant::now() + Duration::from_millis(ENGINE_BUILD_WAIT_MS);
+            self.proposer.catch_up(catch_up_deadline).await?;
             self.adopt_build(id);
         }
         let (parent, request) = match self.builds.get(id) {
@@ -300,8 +308,8 @@ impl Engine {
         self.payloads.insert(candidate);
         self.builds.finish(id, built.clone());
         // The client will submit this payload next, so start replicating it now.
-        let named = || named_payload(built.hash, &built.block, built.access_list.clone());
-        if let Some(proposal) = self.announce(built.hash, named, deadline) {
+        let submitted = || named_payload(built.hash, &built.block, built.access_list.clone());
+        if let Some(proposal) = self.announce(built.hash, submitted, deadline) {
             if self.announced.len() >= ENGINE_BUILD_COUNT_MAX {
                 self.announced.pop_first();
             }
@@ -331,8 +339,8 @@ impl Engine {
         self.payloads.branch(tip, |hash| self.committed(hash))
     }
 
-    /// Returns the height of a block of the chain. An unwind lowers the head before it removes the
-    /// blocks, so those above the head do not count.
+    /// Returns the number of the canonical block with this hash. An unwind lowers the head before
+    /// it removes the blocks, so those above the head do not count.
     fn committed(&self, hash: &B256) -> Result<Option<u64>, EngineError> {
         let number = self.chain.store.number_of(hash).map_err(|error| internal(error.into()))?;
         Ok(number.filter(|number| *number <= self.chain.store.head().number))

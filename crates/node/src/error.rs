@@ -1,4 +1,4 @@
-//! Why a node does not start, or stops.
+//! The errors that stop a node or prevent it from starting.
 
 use alloy_primitives::B256;
 use blockraft_membership::UsageMark;
@@ -8,10 +8,10 @@ use blockraft_storage::transfer::TransferError;
 use blockraft_trie::TrieError;
 use std::{net::SocketAddr, path::PathBuf};
 
-/// Why a node does not start, or stops.
+/// An error that stops a node, prevents it from starting, or fails an offline command.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
-    /// An upstream was given for a chain that is no fork.
+    /// An upstream was given for a chain that is not a fork.
     #[error(
         "this chain is not a fork: remove --fork-url, or create a forked chain with `blockraft genesis --fork-url`"
     )]
@@ -51,10 +51,10 @@ pub enum NodeError {
     /// A test key was given for a chain without test methods.
     #[error("test methods are available only on development chains: remove --test-key")]
     NoTestMethods,
-    /// The database.
+    /// A storage operation failed.
     #[error(transparent)]
     Storage(#[from] blockraft_storage::StorageError),
-    /// A copy of the state has stopped.
+    /// A state transfer or backup failed.
     #[error(transparent)]
     Transfer(#[from] TransferError),
     /// The state could not be read.
@@ -63,7 +63,7 @@ pub enum NodeError {
     /// Execution failed for a reason that is not a transaction's own.
     #[error(transparent)]
     Execution(#[from] blockraft_execution::ExecutionError),
-    /// Raft.
+    /// A Raft operation failed.
     #[error(transparent)]
     Raft(#[from] blockraft_raft::RaftError),
     /// Raft stopped while the node ran.
@@ -75,7 +75,7 @@ pub enum NodeError {
          with `blockraft db retired save`, and restore the backup into a new directory"
     )]
     RetiredDirectory,
-    /// A new header has the fields of a fork without those of an earlier one.
+    /// A new header has the fields of a hardfork without those of an earlier one.
     #[error(
         "cannot build block {number}: a hard fork is active without an earlier fork that it requires, which would give \
          an unreadable header. Activate the missing forks with `blockraft settings set --hardfork`"
@@ -93,12 +93,12 @@ pub enum NodeError {
          to new clusters. To join the listed nodes instead, back up and then remove the data directory"
     )]
     OtherMembers {
-        /// The members configured.
+        /// The members named in `--members`.
         configured: String,
         /// The members that the log names.
         logged: String,
     },
-    /// The machine belongs to another cluster than the one that this node has founded.
+    /// The machine belongs to another cluster than the one that this node has bootstrapped.
     #[error("this node bootstrapped a separate chain instead of joining its existing cluster")]
     FoundedApart {
         /// The mark up to which no client has used that chain.
@@ -110,7 +110,7 @@ pub enum NodeError {
         "this node's chain is not the cluster's, which node {leader} leads, from block {from} on"
     )]
     OtherChain {
-        /// The leader's number.
+        /// The leader's node number.
         leader: u64,
         /// The first height at which the chains may differ.
         from: u64,
@@ -147,7 +147,8 @@ pub enum NodeError {
     /// An entry cannot be applied, or a block cannot be built.
     #[error(transparent)]
     Replica(ReplicaError),
-    /// This node's state is not the chain's: it must not serve or lead.
+    /// The locally computed state root differs from the header's, so this node must not serve or
+    /// lead.
     #[error(
         "state root of block {number} is {got} here, the header says {expected}: this node's state is wrong, it stops"
     )]
@@ -171,23 +172,24 @@ pub enum NodeError {
          {expected}: check --node-id and --datadir"
     )]
     WrongNodeId {
-        /// Id in the data directory.
+        /// The node id in the data directory.
         got: NodeId,
-        /// Id in the configuration.
+        /// The node id in the configuration.
         expected: NodeId,
     },
     /// The genesis is invalid.
     #[error(transparent)]
     Genesis(#[from] blockraft_primitives::GenesisError),
-    /// A chain that a consensus client drives keeps the states that it may go back to.
+    /// The configured state history is too short for the reorgs that a consensus client may
+    /// request.
     #[error(
         "a history of {got} blocks is too short for a chain driven by a consensus \
          client: set --history to at least {expected}"
     )]
     ShortHistory {
-        /// Blocks configured.
+        /// The configured history length, in blocks.
         got: u64,
-        /// Blocks needed.
+        /// The minimum history length, in blocks.
         expected: u64,
     },
     /// The scrub found damaged state, and no other member can lead.
@@ -196,12 +198,12 @@ pub enum NodeError {
     /// The port for other nodes cannot be opened.
     #[error("cannot listen for other nodes on {address}: {source}")]
     Listen {
-        /// The address.
+        /// The address that could not be bound.
         address: SocketAddr,
-        /// The cause.
+        /// The socket error.
         source: std::io::Error,
     },
-    /// A snapshot is restored into a new directory only.
+    /// The target directory of a restore already contains a chain.
     #[error("{0} already contains a chain: specify a new directory")]
     InUse(PathBuf),
     /// A damaged shard cannot be rebuilt from the available data.
@@ -223,12 +225,12 @@ pub enum NodeError {
         /// The entry's log index.
         index: u64,
     },
-    /// A peer did not give its snapshot.
+    /// A snapshot could not be downloaded from a peer.
     #[error("cannot download a snapshot from node {peer}: {problem}")]
     PeerSnapshot {
-        /// The peer.
+        /// The peer's node id.
         peer: NodeId,
-        /// The cause.
+        /// A description of the failure.
         problem: String,
     },
     /// The metrics recorder could not be installed.
@@ -237,20 +239,20 @@ pub enum NodeError {
     /// An essential thread or task ended unexpectedly.
     #[error("the {0} ended unexpectedly")]
     TaskEnded(&'static str),
-    /// The cluster did not come up.
+    /// No leader was elected within this number of seconds after startup.
     #[error(
         "no leader was elected within {0} s: check that a majority of the members are running and can reach each other"
     )]
     NoLeader(u64),
 }
 
-/// Why a command of a development chain failed.
+/// The reason why a test method's command failed on a development chain.
 #[derive(Debug, thiserror::Error)]
 pub enum CommandError {
-    /// The chain accepts no such commands.
+    /// The chain is not a development chain.
     #[error("test methods are available only on development chains")]
     NotDevelopment,
-    /// The command has no outcome.
+    /// The command was not executed, or its outcome is unknown.
     #[error(transparent)]
     NoOutcome(#[from] blockraft_api::DevelopmentError),
     /// The leader refused the command for this reason.
@@ -268,7 +270,8 @@ impl From<ReplicaError> for NodeError {
 }
 
 impl NodeError {
-    /// The way back into the cluster for a node that does not give its chain up by itself.
+    /// Instructions for rejoining the cluster, for the operator of a node that does not abandon its
+    /// chain automatically.
     pub const REJOIN_HINT: &str =
         "stop it, save and then remove its data directory, and it joins when it starts again";
 
@@ -280,7 +283,8 @@ impl NodeError {
         }
     }
 
-    /// Whether this node's state is not the chain's: [`crate::offline::heal`] may help.
+    /// Returns whether this node's state has diverged from the chain's, which
+    /// [`crate::offline::heal`] may repair.
     pub const fn is_wrong_state(&self) -> bool {
         matches!(
             self,

@@ -1,12 +1,12 @@
 //! Following another chain through its JSON-RPC, and taking it over.
 //!
-//! The leader watches the head of each URL (`source.rs`), fetches blocks (`fetch.rs`), has the
-//! engine validate them, and moves the head through the log (`task.rs`). The decisions are those of
-//! [`blockraft_replica::Follower`]. Every member sends its clients' transactions to the leader,
-//! which passes them on (`forward.rs`).
+//! The leader watches the head of each URL (`upstream_source.rs`), fetches blocks
+//! (`block_fetch.rs`), has the engine validate them, and moves the head through the log
+//! (`task.rs`). The decisions are those of [`blockraft_replica::Follower`]. Every member sends its
+//! clients' transactions to the leader, which forwards them to the upstream (`tx_forwarding.rs`).
 //!
 //! **Invariant**: the hash of a forwarded transaction is returned only if the member that forwarded
-//! it still led afterwards, and had begun no take-over. Any later take-over therefore finds the
+//! it still led afterwards, and had started no take-over. Any later take-over therefore finds the
 //! transaction in the upstream's pool or chain (`take_over.rs`).
 
 mod decode;
@@ -17,6 +17,7 @@ mod import;
 mod inherited;
 mod kept;
 mod local;
+mod messages;
 mod service;
 mod source;
 mod standstill;
@@ -27,7 +28,7 @@ mod task;
 pub(crate) use inherited::settle_inherited_take_over;
 pub(crate) use kept::kept_settings;
 pub use kept::settings_not_kept;
+pub use messages::TakeOverReport;
 pub(crate) use service::FollowService;
 pub(crate) use source::Sources;
-pub use take_over::TakeOverReport;
 pub(crate) use task::FollowTask;

@@ -9,9 +9,9 @@
 //! **Terms**: the *chain* is the replicated state machine of this node (state, trie, pool); the
 //! *producer* is the task that makes blocks while this node leads; the *gateway* is the task that
 //! takes transactions from clients; the *engine* is the task behind the Engine API; the *executor*
-//! is the task that does units of work for other members, and the *distributor* sends them such
-//! units; the *data plane* carries messages between nodes beside Raft; an *operator* changes the
-//! membership and takes snapshots; the *scrub* looks for damage of the state on disk.
+//! is the task that executes work units for other members, and the *distributor* sends them such
+//! work units; the *data plane* carries the non-Raft messages between nodes; an *operator* changes
+//! the membership and takes snapshots; the *scrub* looks for damage of the state on disk.
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests write their own files"))]
 
 mod admin;

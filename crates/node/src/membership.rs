@@ -1,4 +1,4 @@
-//! Founding a cluster, joining it, and changing its members.
+//! Bootstrapping a cluster, joining it, and changing its members.
 
 pub(crate) mod bootstrap;
 pub(crate) mod changes;

@@ -1,4 +1,6 @@
-//! Work on a data directory while no node runs over it: finding damage of the state and healing it.
+//! Operations on a stopped data directory: scrubbing and repairing it, restoring it from a backup,
+//! backing up a retired generation, resetting it, recovering its cluster, and taking its chain
+//! over. The background tasks of a running member are in `maintenance`.
 //!
 //! MDBX has no checksums, so the state on disk is trusted only if it hashes to the header's state
 //! root ([`scrub`]). If it does not, the shards are rebuilt from another member, a backup or the

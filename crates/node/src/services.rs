@@ -31,17 +31,17 @@ use tokio::sync::{mpsc, watch};
 
 pub use peer_handler::ForwardedCallHandler;
 
-/// How long a leader that stops waits for another to take over. Where all members stop at once,
-/// none will.
+/// How long a stopping leader waits for its leadership transfer. If all members stop at once, the
+/// transfer never completes.
 const HANDOVER_TIMEOUT: Duration = Duration::from_millis(400);
-/// How long tasks may take to end.
+/// How long shutdown waits for background tasks to exit.
 const TASKS_STOP_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a start may wait for a leader before clients are served: that of the only member of a
-/// cluster, and that of a member with a consensus client.
+/// How long startup waits for a leader before clients are served. It applies to a single-member
+/// cluster, and to a member with a consensus client.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
-/// Pause before the settings are looked at again.
+/// Interval between checks of whether the log has enabled development mode.
 const AGREEMENT_PAUSE: Duration = Duration::from_millis(5);
-/// How long [`NodeServices::ready`] waits for a leader, seconds.
+/// How long [`NodeServices::ready`] waits for a leader, in seconds.
 const READY_TIMEOUT_S: u64 = 30;
 
 /// The running services of a member: its store, its Raft node and its tasks.
@@ -76,13 +76,8 @@ impl NodeServices {
         let sources = Sources::open(&config.follow, &chain).await?;
         let persister = Persister::start(&config, &store)?;
         let consensus = Consensus::start(&config, &chain, &persister.persistence, &spawner).await?;
-        let tasks = Tasks::start(
-            &config,
-            &builder,
-            &persister.persistence,
-            (consensus, sources),
-            &spawner,
-        )?;
+        let tasks =
+            Tasks::start(&config, &builder, &persister.persistence, consensus, sources, &spawner)?;
         if let Some(maintenance) = base_maintenance {
             spawner.spawn_critical(
                 "fork state replication task",
@@ -180,7 +175,7 @@ impl NodeServices {
         self.chain.timing().block_time_ms
     }
 
-    /// Carries out a command of a development chain.
+    /// Executes a test method's command on a development chain.
     pub async fn develop(&self, command: DevelopmentCommand) -> Result<(), CommandError> {
         let service = self.tasks.development.clone().ok_or(CommandError::NotDevelopment)?;
         match service.carry_out(command).await? {
@@ -189,15 +184,15 @@ impl NodeServices {
         }
     }
 
-    /// Completes once this node may be sent clients: it follows a leader, or leads, and has what
-    /// the cluster has.
+    /// Completes once this node is ready for clients: it leads or follows a leader, and has caught
+    /// up with the cluster.
     pub async fn ready(&self) -> Result<(), NodeError> {
         let mut cluster = self.tasks.cluster.clone();
         let ready = async {
             // The result locks the status, so it must be gone before the next wait.
             let ready =
                 cluster.wait_for(|status| status.unready_reasons().is_empty()).await.map(drop);
-            // The rules for transactions follow from what the members agree on.
+            // The rules for transactions depend on the replicated settings.
             while self.tasks.mode == ChainMode::Development
                 && !self.chain.store.settings().is_for_development()
             {
@@ -244,8 +239,8 @@ impl NodeServices {
         }
         self.persister.stop().await;
         let chain = self.chain;
-        let left = tokio::task::spawn_blocking(move || chain.trie.flush()).await;
-        if let Ok(Err(error)) = left {
+        let flushed = tokio::task::spawn_blocking(move || chain.trie.flush()).await;
+        if let Ok(Err(error)) = flushed {
             tracing::warn!(
                 %error,
                 "failed to flush the state trie during shutdown; the next start will bring it up to date"
@@ -257,8 +252,8 @@ impl NodeServices {
     /// Transfers leadership to another voter, if this member leads.
     pub async fn hand_over(&self) {
         let status = self.tasks.raft.status().borrow().clone();
-        let others = status.members.iter().any(|m| m.voter && m.id != self.node_id());
-        if !status.is_leader() || !others {
+        let has_other_voters = status.members.iter().any(|m| m.voter && m.id != self.node_id());
+        if !status.is_leader() || !has_other_voters {
             return;
         }
         let transfer = self.tasks.raft.transfer_leadership(None);
@@ -279,7 +274,7 @@ impl NodeServices {
     }
 }
 
-/// The mode in which a node with this configuration runs a stored chain.
+/// Returns the mode in which a node with this configuration runs a stored chain.
 fn chain_mode(config: &ServicesConfig, store: &Store) -> ChainMode {
     let has_upstream = !config.follow.upstreams.is_empty();
     ChainMode::of(store, config.rpc.has_engine_api, config.development.is_some(), has_upstream)

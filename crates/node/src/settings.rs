@@ -1,6 +1,7 @@
 //! Settings of a running cluster. An operator sends a change to any member, and the leader appends
 //! it to the log. The first leader that reaches all members logs the settings of its genesis file.
 
+mod cluster_settings;
 mod free_gas;
 mod modes;
 
@@ -17,7 +18,6 @@ use crate::{
     peers::{Kind, LeaderError, LeaderRequest, Malformed, PeerError, PeerRequest, Peers, wire},
 };
 use alloy_consensus::Header;
-use alloy_primitives::Address;
 use blockraft_api::{AllowlistBackend, AllowlistChangeError, async_trait};
 use blockraft_primitives::{
     AllowlistChange, AllowlistError, Allowlists, ClusterOptions, ClusterVersion, LogEntry, NodeId,
@@ -33,13 +33,15 @@ use futures::{FutureExt, future::join_all};
 use modes::BlockMaker;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 use tokio::{
     sync::Mutex,
     time::{Instant, sleep, timeout, timeout_at},
 };
 
-/// A command of an operator about the settings.
+pub use cluster_settings::{ClusterSettings, MemberRelease, Release};
+
+/// An operator's command to show or change the cluster's settings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
     /// Returns the settings.
@@ -48,92 +50,23 @@ pub enum Command {
     Set(Box<SettingsChange>),
 }
 
-/// The settings of a cluster, as a member has them.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct ClusterSettings {
-    /// The block to which the values apply.
-    pub next_block: u64,
-    /// Gas limit that blocks move to.
-    pub gas_limit: u64,
-    /// Milliseconds between blocks; 0 cuts a block as soon as there is a transaction.
-    pub block_time_ms: u64,
-    /// Milliseconds between blocks while there are no transactions; 0 makes no difference between
-    /// the two.
-    pub empty_block_time_ms: u64,
-    /// Wei a gas that a transaction must offer beyond the base fee.
-    pub min_priority_fee: u64,
-    /// Receives priority fees.
-    pub fee_recipient: Address,
-    /// Bytes of code that a new contract may have; `None`: the fork's limit.
-    #[serde(default)]
-    pub code_size_limit: Option<u64>,
-    /// Whether the base fee is zero for ever.
-    #[serde(default)]
-    pub free_gas: bool,
-    /// The accounts that may send and deploy. The member that is asked adds them; the leader's
-    /// response has none.
-    #[serde(default)]
-    pub allowlists: Allowlists,
-    /// Whether the chain is followed or imported, so that the settings of block building apply only
-    /// after a take-over.
-    #[serde(default)]
-    pub awaits_take_over: bool,
-    /// Where forks begin, by their keys of a genesis file.
-    pub forks: BTreeMap<String, u64>,
-    /// Which of these values operators have set. The others are the genesis file's, and a member's
-    /// own flags count more.
-    pub set: SettingsChange,
-    /// Changes that wait for their first block.
-    pub waiting: Vec<SettingsChange>,
-    /// The capabilities of each member's release, ordered by id.
-    pub members: Vec<MemberRelease>,
-    /// Contracts that blocks call from Amsterdam on, if that is scheduled, and that the chain does
-    /// not have.
-    pub missing_contracts: Vec<Address>,
-}
-
-/// The abilities of a member's program.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct MemberRelease {
-    /// The member.
-    pub id: NodeId,
-    /// Whether its release is within the upgrade window.
-    pub release: Release,
-    /// Forks that wait for their beginning and that it cannot run.
-    pub missing_forks: Vec<String>,
-}
-
-/// A member's release in relation to the upgrade window.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub enum Release {
-    /// The member's release is within the upgrade window.
-    Current,
-    /// The member's release is too old, so it is refused.
-    Older,
-    /// The member does not respond.
-    Unknown,
-}
-
-/// The answer to a command.
+/// The response to a settings command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Reply {
     /// The request succeeded. Holds the settings after it.
     Done(Box<ClusterSettings>),
     /// The request was refused, for this reason.
     Refused(String),
-    /// The change does not fit the allowlist of this name.
+    /// The change is invalid for the allowlist named `list`.
     Allowlist { list: String, error: AllowlistError },
     /// This node does not lead, or not any more.
     NotLeader,
 }
 
-/// A request between members about settings.
+/// The wire form of a settings change that a member forwards to the leader.
 #[derive(Debug, Serialize, Deserialize)]
 enum Request {
-    /// Asks the leader to put a change into the log. The response is a [`Reply`].
+    /// Requests that the leader append a change to the log. The response is a [`Reply`].
     Set(SettingsChange),
 }
 
@@ -164,21 +97,21 @@ impl LeaderRequest for SettingsChange {
 
 /// How long a leader waits for the entries of earlier terms before it validates a change.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
-/// The time that a change waits to learn whether a followed cluster serves its settings.
+/// How long a change waits to learn whether a followed cluster serves its settings.
 const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
 /// The first delay before a leader checks again whether all members respond.
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
 /// The longest delay before a leader checks again whether all members respond.
 const MEMBERS_PAUSE_MAX: Duration = Duration::from_secs(10);
 
-/// The services that hold and change the settings.
+/// Reads the cluster's settings, and changes them through the leader.
 #[derive(Clone, Debug)]
 pub(crate) struct SettingsService {
     pub(crate) chain: Arc<Chain>,
     pub(crate) peers: Peers,
     pub(crate) monitor: Arc<PeerMonitor>,
-    /// Held while a change is validated and committed, because an entry takes effect only on the
-    /// settings that it names.
+    /// Held while a change is validated and committed, because an entry takes effect only if the
+    /// settings have not changed since it was validated.
     pub(crate) changing: Arc<Mutex<()>>,
     /// Whether this node turns its chain into a development chain, as `dev` and `anvil` do. A
     /// member's genesis file alone must not: a replacement member with another file would open the
@@ -191,20 +124,20 @@ pub(crate) struct SettingsService {
 impl SettingsService {
     /// Executes an operator's settings command.
     pub(crate) async fn carry_out(&self, command: &Command) -> Reply {
-        let mut reply = match command {
+        let mut response = match command {
             Command::Show => Reply::Done(Box::new(self.show().await)),
             Command::Set(change) => self.change(change).boxed().await,
         };
-        if let Reply::Done(settings) = &mut reply {
+        if let Reply::Done(settings) = &mut response {
             settings.allowlists = self.chain.store.settings().effective_allowlists();
         }
-        reply
+        response
     }
 
-    /// Has the leader make a change, and waits until this member has applied it.
+    /// Sends a change to the leader, and waits until this member has applied it.
     async fn change(&self, change: &SettingsChange) -> Reply {
-        let reply = self.ask_leader(change).await;
-        if matches!(reply, Reply::Done(_)) {
+        let response = self.ask_leader(change).await;
+        if matches!(response, Reply::Done(_)) {
             // The change is committed, so a timeout here is no failure.
             let deadline = Instant::now() + COMMIT_TIMEOUT;
             let _ = self.peers.read_barrier(deadline).await;
@@ -212,11 +145,11 @@ impl SettingsService {
                 let _ = timeout_at(deadline, self.wait_for_fork(&upgrade.key)).await;
             }
         }
-        reply
+        response
     }
 
-    /// Waits for the first block of a time-based fork, which an idle leader builds too. Until then,
-    /// admission and gas estimates follow the earlier rules.
+    /// Waits for the first block of a time-based hardfork, which an idle leader builds too. Until
+    /// then, admission and gas estimates follow the earlier rules.
     async fn wait_for_fork(&self, key: &str) {
         let store = &self.chain.store;
         let mut progress = self.peers.progress.clone();
@@ -230,7 +163,7 @@ impl SettingsService {
     async fn ask_leader(&self, change: &SettingsChange) -> Reply {
         let deadline = Instant::now() + Duration::from_millis(LEADER_WAIT_MS);
         match self.peers.at_leader(change, || self.set(change).boxed(), deadline).await {
-            Ok(reply) => reply,
+            Ok(response) => response,
             Err(LeaderError::NoLeader) => Reply::NotLeader,
             Err(LeaderError::Peer(PeerError::Refused(_))) => {
                 let leader = self.peers.raft.status().borrow().leader;
@@ -240,19 +173,19 @@ impl SettingsService {
         }
     }
 
-    /// Responds to another member.
+    /// Responds to a settings change that another member has forwarded.
     pub(crate) async fn respond(&self, request: &[u8]) -> Result<Bytes, HandlerError> {
         let Request::Set(change) = wire::from_json(request)?;
         Ok(wire::to_json(&self.set(&change).boxed().await))
     }
 
-    /// While this node leads, raises the cluster version and writes down what its genesis file
-    /// says, each once all members can read it. Returns when the log has the genesis options and
-    /// the latest version.
+    /// While this node leads, raises the cluster version and logs the options of its genesis file,
+    /// each once all members can read it. Returns when the log has the genesis options and the
+    /// latest version.
     pub(crate) async fn keep_genesis(self) {
         let store = &self.chain.store;
         let mut status = self.peers.raft.status();
-        let mut pause = RETRY_PAUSE;
+        let mut backoff = RETRY_PAUSE;
         let lacks_development = |agreed: &ClusterOptions| self.development && !agreed.development;
         let lacks_genesis =
             || store.settings().record().genesis.as_ref().is_none_or(lacks_development);
@@ -274,13 +207,13 @@ impl SettingsService {
                     let _ = self.propose(content).await;
                 }
             }
-            sleep(pause).await;
-            pause = (2 * pause).min(MEMBERS_PAUSE_MAX);
+            sleep(backoff).await;
+            backoff = (2 * backoff).min(MEMBERS_PAUSE_MAX);
         }
     }
 
-    /// Returns the changes to the versions that the cluster lacks and would use, oldest first.
-    /// Version 3 serves only instant blocks, so other chains skip it.
+    /// Returns a settings entry for each cluster version that the cluster lacks and would use,
+    /// oldest first. Version 3 serves only instant blocks, so other chains skip it.
     fn wanted_versions(&self) -> Vec<SettingsContent> {
         let settings = self.chain.store.settings();
         let has_instant_blocks = self.chain.timing().is_instant()
@@ -296,7 +229,7 @@ impl SettingsService {
         missing.map(SettingsContent::Version).collect()
     }
 
-    /// Puts a change into the log, if this node leads.
+    /// Validates a change and appends it to the log, if this node leads.
     async fn set(&self, request: &SettingsChange) -> Reply {
         if !self.peers.raft.status().borrow().is_leader() {
             return Reply::NotLeader;
@@ -313,7 +246,7 @@ impl SettingsService {
         }
         let members = self.probe_members().await;
         match timeout(COMMIT_TIMEOUT, self.commit(request, &members)).await {
-            Ok(Ok(reply)) => reply,
+            Ok(Ok(response)) => response,
             Ok(Err(ProposeError::NotLeader { .. })) => Reply::NotLeader,
             Ok(Err(_)) | Err(_) => Reply::Refused(
                 "the change has not been committed, but may still take effect; check the settings before retrying"
@@ -330,15 +263,15 @@ impl SettingsService {
     /// is one.
     async fn refusal(&self, request: &SettingsChange) -> Option<&'static str> {
         let is_halted = self.monitor.follow_status().is_some_and(|it| it.invalid_block.is_some());
-        let maker = self.block_maker();
-        let reason = maker.refusal(request, is_halted)?;
-        if maker == BlockMaker::Cluster && self.upstream_lacks_settings().await {
+        let producer = self.block_maker();
+        let reason = producer.refusal(request, is_halted)?;
+        if producer == BlockMaker::Cluster && self.upstream_lacks_settings().await {
             return BlockMaker::ClusterWithoutSettings.refusal(request, is_halted);
         }
         Some(reason)
     }
 
-    /// Returns whether a followed URL rejects `blockraft_settings`, and none serves it.
+    /// Returns whether a followed URL refuses `blockraft_settings`, and none serves it.
     async fn upstream_lacks_settings(&self) -> bool {
         let mut requests = Vec::new();
         for upstream in &self.upstreams {
@@ -399,12 +332,12 @@ impl SettingsService {
         options
     }
 
-    /// Sets the time of a change's upgrade to that of the next block.
+    /// Sets the activation time of a change's hardfork to the timestamp of the next block.
     fn with_time(&self, mut change: SettingsChange, head: &Header) -> SettingsChange {
         if let Some(upgrade) = &mut change.hardfork {
             let now_ms = 1000 * clock::unix_seconds();
             upgrade.time = self.chain.store.development().controls.timestamp(now_ms, head, 0);
-            // Payloads install no contracts, so the record must name only the forks.
+            // Payloads install no contracts, so the record must name only the hardforks.
             if self.monitor.mode == ChainMode::ConsensusClient {
                 change.forks.extend(upgrade.activations(self.chain.store.settings().spec(), head));
                 change.hardfork = None;
@@ -414,7 +347,7 @@ impl SettingsService {
     }
 
     /// Refuses an upgrade that introduces a base fee on a chain with free transactions, unless the
-    /// operator has chosen.
+    /// operator has passed `--free-gas` with either value.
     async fn check_free_gas(&self, request: &SettingsChange) -> Result<(), WriteError> {
         let settings = self.chain.store.settings();
         let head = self.chain.store.head();
@@ -458,7 +391,7 @@ impl SettingsService {
         }
     }
 
-    /// Refuses an entry that a member's program may not be able to run. An unresponsive member is
+    /// Refuses an entry that a member's release may not be able to run. An unresponsive member is
     /// assumed to support the features that the log already requires, since it would otherwise be
     /// excluded, and after the first settings entry also every feature of the previous release.
     fn check_programs(
@@ -492,7 +425,8 @@ impl SettingsService {
         self.propose_after(self.chain.store.settings().record().index, content).await
     }
 
-    /// Proposes an entry that takes effect only on the settings of log index `after`.
+    /// Proposes an entry that takes effect only if the last settings entry is still the one at log
+    /// index `after`.
     async fn propose_after(
         &self,
         after: u64,
@@ -512,7 +446,7 @@ impl SettingsService {
         let next_block = self.chain.store.head().number + 1;
         let options = settings.at(next_block);
         let forks = settings.forks_after(&self.chain.store.head());
-        let waits = |change: &&SettingsChange| change.from_block > Some(next_block);
+        let is_scheduled = |change: &&SettingsChange| change.from_block > Some(next_block);
         ClusterSettings {
             next_block,
             gas_limit: options.gas_limit.unwrap_or_default(),
@@ -529,7 +463,7 @@ impl SettingsService {
             ),
             forks: settings.forks(),
             set: settings.set_at(next_block),
-            waiting: settings.record().changes.iter().filter(waits).cloned().collect(),
+            waiting: settings.record().changes.iter().filter(is_scheduled).cloned().collect(),
             members: members.iter().map(|member| release(member, &forks)).collect(),
             missing_contracts: missing_contracts(&self.chain.store).unwrap_or_else(|error| {
                 tracing::warn!(%error, "cannot check whether the system contracts are installed");
@@ -538,7 +472,7 @@ impl SettingsService {
         }
     }
 
-    /// Asks all members for the features of their programs.
+    /// Queries all members for the features of their releases.
     async fn probe_members(&self) -> Vec<ProbedMember> {
         let status = self.peers.raft.status().borrow().clone();
         let probe = async |id: NodeId| {
@@ -578,11 +512,12 @@ pub(crate) fn allowlist_refusal(list: &str, error: AllowlistError) -> String {
     }
 }
 
-/// A member, and the features of its program.
+/// A member's id, and the features of its release or the reason why they are unknown.
 type ProbedMember = (NodeId, Result<Capabilities, ProbeError>);
 
-/// Describes a member's program in view of the forks that are scheduled.
-fn release((id, reported): &ProbedMember, forks: &[String]) -> MemberRelease {
+/// Reports whether a member's release is supported, and which scheduled hardforks it lacks.
+fn release(member: &ProbedMember, forks: &[String]) -> MemberRelease {
+    let (id, reported) = member;
     let release = match reported {
         Ok(_) => Release::Current,
         Err(ProbeError::Unsupported) => Release::Older,
@@ -593,7 +528,7 @@ fn release((id, reported): &ProbedMember, forks: &[String]) -> MemberRelease {
     MemberRelease { id: node_number(*id), release, missing_forks }
 }
 
-/// Why a settings entry was not written.
+/// The reason why a settings entry was not written to the log.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum WriteError {
     #[error(
@@ -619,7 +554,7 @@ pub(crate) enum WriteError {
     Task(#[from] tokio::task::JoinError),
 }
 
-/// Returns the refusal of an entry that a member's program cannot apply.
+/// Returns the refusal of an entry that a member's release cannot apply.
 fn old_release_reason(number: u64, missing: &str) -> String {
     format!("node {number} runs a release without {missing}: install a newer one there first")
 }

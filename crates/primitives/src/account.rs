@@ -1,15 +1,17 @@
-//! An account as the flat state holds it.
+//! The account record of the flat state.
 
 use alloy_primitives::{B256, KECCAK256_EMPTY, U256};
 
-/// Nonce, balance (wei) and code hash. The storage root is not here: the trie derives it.
+/// An account's nonce, balance and code hash. It has no storage root, because the trie derives
+/// that.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Account {
-    /// Transactions sent, or contracts created by a contract (EIP-161).
+    /// The account nonce: the number of transactions sent, or of contracts created by a contract
+    /// (EIP-161).
     pub nonce: u64,
     /// Balance in wei.
     pub balance: U256,
-    /// keccak256 of the code; [`KECCAK256_EMPTY`] for an account without code.
+    /// The keccak256 hash of the account's code; [`KECCAK256_EMPTY`] for an account without code.
     pub code_hash: B256,
 }
 
@@ -19,7 +21,7 @@ impl Account {
         self.nonce == 0 && self.balance.is_zero() && !self.has_code()
     }
 
-    /// Whether calling this account runs code.
+    /// Returns whether the account has code.
     pub fn has_code(&self) -> bool {
         self.code_hash != KECCAK256_EMPTY
     }

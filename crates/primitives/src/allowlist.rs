@@ -8,11 +8,12 @@ use alloy_primitives::{Address, map::AddressSet};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 use std::{fmt, sync::Arc};
 
-/// A set of accounts. Clones share their memory. It is serialized as an array in ascending order.
+/// An allowlist of account addresses. Clones share their memory. It is serialized as an array in
+/// ascending order.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Allowlist(Arc<AddressSet>);
 
-/// The allowlists of a chain.
+/// A chain's allowlists of transaction senders and contract deployers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Allowlists {
@@ -30,9 +31,11 @@ pub struct Allowlists {
 pub enum AllowlistChange {
     /// Removes the list, so that every account is allowed.
     Any,
-    /// Replaces the list. A leader logs the difference as an [`Self::Edit`].
+    /// Replaces the whole allowlist. The leader writes the difference to the Raft log as an
+    /// [`Self::Edit`].
     Replace(Allowlist),
-    /// Adds and removes accounts. In the log, it creates the list if there is none.
+    /// Adds accounts to the allowlist and removes others. When applied from the Raft log, it
+    /// creates the allowlist if there is none.
     Edit {
         /// The accounts to add.
         add: Vec<Address>,
@@ -45,31 +48,31 @@ pub enum AllowlistChange {
 /// on them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum AllowlistError {
-    /// There is no list to edit.
+    /// The allowlist to edit does not exist.
     #[error("Account allowlist has not been enabled")]
     NotEnabled,
-    /// The edit names no account.
+    /// The edit neither adds nor removes an account.
     #[error("Request contains an empty list of accounts")]
     Empty,
-    /// The edit names this account twice.
+    /// The edit contains this account twice.
     #[error("Request contains duplicate accounts")]
     Duplicate(Address),
-    /// The account to add is listed already.
+    /// The account to add is already in the allowlist.
     #[error("Cannot add an existing account to allowlist")]
     Existing(Address),
-    /// The account to remove is not listed.
+    /// The account to remove is not in the allowlist.
     #[error("Cannot remove an absent account from allowlist")]
     Absent(Address),
-    /// The list would exceed its limit.
+    /// The allowlist would exceed its maximum length.
     #[error("an allowlist holds at most {ALLOWLIST_ADDRESS_COUNT_MAX} accounts, got {got}")]
     TooLong {
-        /// The number of accounts.
+        /// The number of accounts that the allowlist would have.
         got: usize,
     },
 }
 
 impl Allowlist {
-    /// Creates the list of these accounts. Duplicates count once.
+    /// Creates an allowlist of these accounts, ignoring duplicates.
     ///
     /// # Errors
     /// [`AllowlistError::TooLong`] if there are too many.
@@ -79,7 +82,7 @@ impl Allowlist {
         Ok(Self(Arc::new(accounts)))
     }
 
-    /// Returns whether the account is listed.
+    /// Returns whether the allowlist contains the account.
     pub fn contains(&self, account: &Address) -> bool {
         self.0.contains(account)
     }
@@ -89,7 +92,7 @@ impl Allowlist {
         self.0.len()
     }
 
-    /// Returns whether no account is listed.
+    /// Returns whether the allowlist contains no account.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -101,14 +104,15 @@ impl Allowlist {
 }
 
 impl Allowlists {
-    /// Returns whether there is no list, so that every account may send and deploy.
+    /// Returns whether neither allowlist is set, so that every account may send and deploy.
     pub fn is_open(&self) -> bool {
         self.senders.is_none() && self.deployers.is_none()
     }
 }
 
 impl AllowlistChange {
-    /// Validates a requested change of `list`, and returns the change to log.
+    /// Validates a requested change against the current `list`, and returns the change to write to
+    /// the Raft log.
     ///
     /// # Errors
     /// An edit needs a list, and each of its accounts must change that list.
@@ -128,7 +132,7 @@ impl AllowlistChange {
         }
     }
 
-    /// Returns `list` after this change.
+    /// Applies this change to `list`, and returns the resulting allowlist.
     pub(crate) fn apply(&self, list: Option<Allowlist>) -> Option<Allowlist> {
         match self {
             Self::Any => None,
@@ -146,7 +150,7 @@ impl AllowlistChange {
     }
 }
 
-/// Checks an edit in Besu's order.
+/// Validates an allowlist edit, with the checks in the same order as Besu's.
 fn check_edit(list: &Allowlist, add: &[Address], remove: &[Address]) -> Result<(), AllowlistError> {
     if add.is_empty() && remove.is_empty() {
         return Err(AllowlistError::Empty);
@@ -164,8 +168,12 @@ fn check_edit(list: &Allowlist, add: &[Address], remove: &[Address]) -> Result<(
     check_len(list.len() + add.len() - remove.len())
 }
 
-fn check_len(got: usize) -> Result<(), AllowlistError> {
-    if got > ALLOWLIST_ADDRESS_COUNT_MAX { Err(AllowlistError::TooLong { got }) } else { Ok(()) }
+fn check_len(len: usize) -> Result<(), AllowlistError> {
+    if len > ALLOWLIST_ADDRESS_COUNT_MAX {
+        Err(AllowlistError::TooLong { got: len })
+    } else {
+        Ok(())
+    }
 }
 
 fn sorted<'a>(accounts: impl Iterator<Item = &'a Address>) -> Vec<Address> {

@@ -1,4 +1,4 @@
-//! Transactions, receipts and blocks as the cluster passes them around.
+//! The transaction, receipt and block types that all crates share.
 
 use crate::StateDiff;
 use alloy_consensus::{
@@ -11,10 +11,10 @@ use alloy_primitives::{B256, Bloom, BloomInput, Bytes};
 use alloy_rlp::{Encodable, length_of_length};
 use std::sync::Arc;
 
-/// Gas of a transaction that runs no code.
+/// Gas used by a value transfer that runs no code.
 const TRANSFER_GAS: u64 = 21_000;
 
-/// A decoded transaction whose sender is known. Recovery happens once, at the gateway.
+/// A decoded transaction with its recovered sender. Sender recovery happens once, at the gateway.
 pub type Transaction = Arc<Recovered<TxEnvelope>>;
 
 /// Returns the transaction without its blob sidecar (EIP-4844), as blocks store it. The hash is
@@ -22,9 +22,9 @@ pub type Transaction = Arc<Recovered<TxEnvelope>>;
 pub fn without_sidecar(tx: &Transaction) -> Transaction {
     match tx.inner() {
         TxEnvelope::Eip4844(signed) if signed.tx().sidecar().is_some() => {
-            let bare = TxEip4844Variant::TxEip4844(signed.tx().tx().clone());
-            let bare = Signed::new_unchecked(bare, *signed.signature(), *signed.hash());
-            Arc::new(Recovered::new_unchecked(TxEnvelope::Eip4844(bare), tx.signer()))
+            let stripped = TxEip4844Variant::TxEip4844(signed.tx().tx().clone());
+            let stripped = Signed::new_unchecked(stripped, *signed.signature(), *signed.hash());
+            Arc::new(Recovered::new_unchecked(TxEnvelope::Eip4844(stripped), tx.signer()))
         }
         _ => tx.clone(),
     }
@@ -36,7 +36,7 @@ pub type Receipt = alloy_consensus::Receipt;
 /// A block with its header, transactions and receipts: everything that a client can query about it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SealedBlock {
-    /// The header and its hash.
+    /// The block header and its hash.
     pub header: Sealed<Header>,
     /// The transactions, in block order.
     pub transactions: Vec<Transaction>,
@@ -51,7 +51,7 @@ pub struct SealedBlock {
 /// A sealed block with its state diff: the result of applying one `Block` log entry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct CommittedBlock {
-    /// The block.
+    /// The sealed block, with its transactions and receipts.
     pub block: Arc<SealedBlock>,
     /// The block's state changes.
     pub diff: Arc<StateDiff>,
@@ -60,27 +60,30 @@ pub struct CommittedBlock {
 }
 
 impl SealedBlock {
-    /// Block height.
+    /// Returns the block number.
     pub fn number(&self) -> u64 {
         self.header.number
     }
 
-    /// Block hash.
+    /// Returns the block hash.
     pub fn hash(&self) -> B256 {
         self.header.hash()
     }
 
-    /// Gas used by the transaction at `index` alone.
+    /// Returns the gas used by the transaction at `index`, not the cumulative gas.
     pub fn gas_used_by(&self, index: usize) -> u64 {
-        let before = index.checked_sub(1).map_or(0, |i| self.receipts[i].cumulative_gas_used);
-        self.receipts[index].cumulative_gas_used - before
+        let cumulative_before =
+            index.checked_sub(1).map_or(0, |i| self.receipts[i].cumulative_gas_used);
+        self.receipts[index].cumulative_gas_used - cumulative_before
     }
 
-    /// Whether the transaction at `index` only moved ether: it ran no code, so it reached no
-    /// account but its recipient.
+    /// Returns whether the transaction at `index` is a plain value transfer: it ran no code, so it
+    /// reached no account but its recipient.
     pub fn is_plain_transfer(&self, index: usize) -> bool {
-        let before = index.checked_sub(1).map_or(0, |i| self.receipts[i].cumulative_gas_used);
-        self.receipts[index].cumulative_gas_used.checked_sub(before) == Some(TRANSFER_GAS)
+        let cumulative_before =
+            index.checked_sub(1).map_or(0, |i| self.receipts[i].cumulative_gas_used);
+        self.receipts[index].cumulative_gas_used.checked_sub(cumulative_before)
+            == Some(TRANSFER_GAS)
             && self.transactions[index].input().is_empty()
     }
 
@@ -90,15 +93,15 @@ impl SealedBlock {
         self.receipts[..index].iter().map(|r| r.logs.len()).sum()
     }
 
-    /// The block's RLP, as the network and chain files have it: header, transactions without blobs,
-    /// ommers and, from Shanghai on, withdrawals.
+    /// Encodes the block as RLP, in the format of the network and of chain files: header,
+    /// transactions without blobs, ommers and, from Shanghai on, withdrawals.
     pub fn rlp(&self) -> Vec<u8> {
-        let transactions = self.transactions_length();
-        let payload_length = self.payload_length(transactions);
+        let transactions_length = self.transactions_length();
+        let payload_length = self.payload_length(transactions_length);
         let mut out = Vec::with_capacity(payload_length + length_of_length(payload_length));
         list_header(payload_length).encode(&mut out);
         self.header.inner().encode(&mut out);
-        list_header(transactions).encode(&mut out);
+        list_header(transactions_length).encode(&mut out);
         for tx in &self.transactions {
             without_sidecar(tx).network_encode(&mut out);
         }
@@ -119,10 +122,10 @@ impl SealedBlock {
         self.transactions.iter().map(|tx| without_sidecar(tx).network_len()).sum()
     }
 
-    fn payload_length(&self, transactions: usize) -> usize {
+    fn payload_length(&self, transactions_length: usize) -> usize {
         self.header.inner().length()
-            + transactions
-            + length_of_length(transactions)
+            + transactions_length
+            + length_of_length(transactions_length)
             + self.ommers.length()
             + self.withdrawals.as_ref().map_or(0, Encodable::length)
     }
@@ -137,7 +140,7 @@ fn list_header(payload_length: usize) -> alloy_rlp::Header {
     alloy_rlp::Header { list: true, payload_length }
 }
 
-/// The bloom filter of a block's logs.
+/// Computes the logs bloom of a block from its receipts.
 pub fn bloom_of(receipts: &[Receipt]) -> Bloom {
     let mut bloom = Bloom::ZERO;
     for log in receipts.iter().flat_map(|r| &r.logs) {
@@ -149,13 +152,13 @@ pub fn bloom_of(receipts: &[Receipt]) -> Bloom {
     bloom
 }
 
-/// Root of the transaction trie.
+/// Computes the root of a block's transaction trie.
 pub fn transactions_root(transactions: &[Transaction]) -> B256 {
     let envelopes: Vec<&TxEnvelope> = transactions.iter().map(|tx| tx.inner()).collect();
     calculate_transaction_root(&envelopes)
 }
 
-/// Root of the receipt trie.
+/// Computes the root of a block's receipt trie.
 pub fn receipts_root(transactions: &[Transaction], receipts: &[Receipt]) -> B256 {
     let envelopes: Vec<ReceiptEnvelope> = transactions
         .iter()

@@ -12,30 +12,30 @@ use alloy_hardforks::{EthereumHardfork, EthereumHardforks, ForkCondition};
 use alloy_primitives::{Address, B256, U256};
 use std::sync::LazyLock;
 
-/// Forks that can begin on a running chain, by their keys of a genesis file. The suffix tells
-/// whether a height or a time follows.
+/// The genesis keys of the hardforks that can be scheduled on a running chain. A key's suffix,
+/// `Block` or `Time`, says whether its value is a height or a timestamp.
 pub(crate) static FORK_KEYS: LazyLock<Vec<&'static str>> = LazyLock::new(|| {
     let forks = Hardfork::all().filter(|fork| fork.is_schedulable());
     forks.flat_map(Hardfork::keys).map(|key| key.name).collect()
 });
 
-/// The forks that can begin on a running chain, by their keys of a genesis file.
+/// Returns the genesis keys of the hardforks that can be scheduled on a running chain.
 pub fn fork_keys() -> impl Iterator<Item = &'static str> {
     FORK_KEYS.iter().copied()
 }
 
-/// Whether this release can run blocks of a fork. `key` is the fork's key of a genesis file.
+/// Returns whether this release supports scheduling and running the hardfork with this genesis key.
 pub fn runs_fork(key: &str) -> bool {
     FORK_KEYS.contains(&key)
 }
 
-/// The forks that can change how many blobs a block has, by their names in a genesis file's
+/// Returns the names of the hardforks that can change blob limits, as in a genesis file's
 /// `blobSchedule`.
 pub(crate) fn blob_forks() -> impl Iterator<Item = &'static str> {
-    Hardfork::all().filter(|fork| *fork >= Hardfork::Cancun).map(Hardfork::name)
+    Hardfork::all().filter(|hardfork| *hardfork >= Hardfork::Cancun).map(Hardfork::name)
 }
 
-/// Returns the block's timestamp if the fork's key is time-based, otherwise its number.
+/// Returns the block's timestamp if the hardfork's key is time-based, otherwise its number.
 pub(crate) fn place_of(key: &str, number: u64, timestamp: u64) -> u64 {
     if key.ends_with("Time") { timestamp } else { number }
 }
@@ -44,16 +44,17 @@ pub(crate) fn place_of(key: &str, number: u64, timestamp: u64) -> u64 {
 /// bits, such as mainnet's, becomes a string.
 pub(crate) fn portable_config(config: &ChainConfig) -> ChainConfig {
     let mut config = config.clone();
-    if let Some(terminal) =
+    if let Some(terminal_difficulty) =
         config.terminal_total_difficulty.take_if(|ttd| *ttd > U256::from(u64::MAX))
     {
-        let text = format!("{terminal:#x}").into();
+        let text = format!("{terminal_difficulty:#x}").into();
         config.extra_fields.insert("terminalTotalDifficulty".to_owned(), text);
     }
     config
 }
 
-/// When each fork begins, and the parameters that change with forks.
+/// A chain's specification: when each hardfork activates, and the parameters that change with
+/// hardforks.
 #[derive(Clone, Debug)]
 pub struct ChainSpec {
     /// EIP-155 chain id.
@@ -62,70 +63,76 @@ pub struct ChainSpec {
     forks: Vec<(Hardfork, ForkCondition)>,
     blobs: BlobScheduleBlobParams,
     rules: ChainRules,
-    /// Limits of code size, each with its first block, in ascending order.
+    /// Contract code size limits as pairs of first block and limit, in ascending block order.
     code_size_limits: Vec<(u64, u64)>,
-    /// Blocks that install the missing system contracts.
+    /// The numbers of the blocks that install missing system contracts.
     contract_installs: Vec<u64>,
     /// The number of the chain's first block; 0 on a fork, whose first block is the other chain's.
     first_block: u64,
-    /// The rules of foreign blocks, on a chain that began under Clique, IBFT or QBFT.
+    /// The rules of proof-of-authority (PoA) blocks, on a chain that began under Clique, IBFT or
+    /// QBFT.
     signers: Option<Signers>,
     foreign: ForeignRules,
-    /// The height of the last foreign block, if a take-over is recorded.
+    /// The height of the last block before the cluster took the chain over, if a take-over is
+    /// recorded.
     taken_over_at: Option<u64>,
 }
 
 impl ChainSpec {
-    /// Reads a chain config. Errors when a fork is set while one that it builds on is not, or when
-    /// times run backwards.
+    /// Builds the specification from a chain config. Fails if a hardfork is scheduled without, or
+    /// before, one that it builds on.
     pub fn new(config: &ChainConfig) -> Result<Self, GenesisError> {
         Self::build(config, None)
     }
 
     fn build(config: &ChainConfig, taken_over_at: Option<u64>) -> Result<Self, GenesisError> {
-        let forks = fork_conditions(config);
-        let signers = Signers::read(config);
-        check_order(&forks, signers.is_some() || taken_over_at.is_some())?;
+        let hardforks = fork_conditions(config);
+        let poa_schedule = Signers::read(config);
+        check_order(&hardforks, poa_schedule.is_some() || taken_over_at.is_some())?;
         Ok(Self {
             chain_id: config.chain_id,
             config: config.clone(),
-            forks,
+            forks: hardforks,
             blobs: blob_schedule(config),
             rules: ChainRules::default(),
             code_size_limits: Vec::new(),
             contract_installs: Vec::new(),
             first_block: 0,
-            signers,
+            signers: poa_schedule,
             foreign: ForeignRules::default(),
             taken_over_at,
         })
     }
 
-    /// Returns these rules for a chain that was taken over after this block.
+    /// Returns this specification for a chain that was taken over after the given block.
     pub(crate) fn with_take_over(&self, taken_over_at: Option<u64>) -> Self {
         Self { taken_over_at, ..self.clone() }
     }
 
-    /// Returns these rules with the recorded variants and transitions of foreign blocks.
-    pub(crate) fn with_foreign(self, foreign: ForeignRules) -> Self {
-        Self { signers: Signers::read_with(&self.config, &foreign.transitions), foreign, ..self }
+    /// Returns this specification with the recorded client variants and transitions of PoA blocks.
+    pub(crate) fn with_foreign(self, recorded_poa_rules: ForeignRules) -> Self {
+        Self {
+            signers: Signers::read_with(&self.config, &recorded_poa_rules.transitions),
+            foreign: recorded_poa_rules,
+            ..self
+        }
     }
 
     pub(crate) fn foreign(&self) -> &ForeignRules {
         &self.foreign
     }
 
-    /// Returns the rules of foreign blocks, if the chain began under Clique, IBFT or QBFT.
+    /// Returns the schedule of PoA rules, if the chain began under Clique, IBFT or QBFT.
     pub fn signers(&self) -> Option<&Signers> {
         self.signers.as_ref()
     }
 
-    /// Returns the rules of a header that signers made, or `None` for any other header.
+    /// Returns the PoA rules that apply to a header, or `None` if it is not a PoA block's.
     pub fn signer_rules(&self, header: &Header) -> Option<SignerRules> {
-        let signers = self.signers.as_ref()?;
-        let mut rules = *signers.of(header)?;
+        let poa_schedule = self.signers.as_ref()?;
+        let mut rules = *poa_schedule.of(header)?;
         if self.deviates(header, Deviation::TimedTransitions) {
-            rules = signers.at_time(header.number, header.timestamp);
+            rules = poa_schedule.at_time(header.number, header.timestamp);
         }
         if rules.engine == SignerEngine::Ibft1 && self.deviates(header, Deviation::NoIbftReward) {
             rules.reward = 0;
@@ -133,16 +140,17 @@ impl ChainSpec {
         Some(rules)
     }
 
-    /// Returns the engine of a header that signers made, or `None` for any other header.
+    /// Returns the PoA engine that produced a header, or `None` if it is not a PoA block's.
     pub fn foreign_engine(&self, header: &Header) -> Option<SignerEngine> {
         Some(self.signers.as_ref()?.of(header)?.engine)
     }
 
     /// Returns a block's hash. Under IBFT and QBFT it is not the hash of the header's bytes.
     pub fn hash_header(&self, header: &Header) -> B256 {
-        // Validation refuses malformed extra data, so any hash will do for it.
-        let foreign = self.foreign_engine(header).and_then(|engine| engine.block_hash(header).ok());
-        foreign.unwrap_or_else(|| header.hash_slow())
+        // Validation rejects malformed extra data, so any hash will do for it.
+        let poa_hash =
+            self.foreign_engine(header).and_then(|engine| engine.block_hash(header).ok());
+        poa_hash.unwrap_or_else(|| header.hash_slow())
     }
 
     /// Returns a header together with its [hash](Self::hash_header).
@@ -151,7 +159,8 @@ impl ChainSpec {
         Sealed::new_unchecked(header, hash)
     }
 
-    /// Returns the account that `COINBASE` names in a block, if that need not be its fee recipient.
+    /// Returns the value of `COINBASE` in a block where it may differ from the fee recipient, and
+    /// otherwise `None`.
     pub fn separate_coinbase(&self, header: &Header) -> Option<Address> {
         let engine = self
             .foreign_engine(header)
@@ -161,9 +170,10 @@ impl ChainSpec {
 
     /// Returns the account that receives a block's priority fees.
     pub fn fee_recipient(&self, header: &Header) -> Address {
-        // Validation refuses a header whose signer cannot be recovered.
-        let foreign = self.signer_rules(header).and_then(|rules| rules.fee_recipient(header).ok());
-        foreign.unwrap_or(header.beneficiary)
+        // Validation rejects a header whose signer cannot be recovered.
+        let poa_recipient =
+            self.signer_rules(header).and_then(|rules| rules.fee_recipient(header).ok());
+        poa_recipient.unwrap_or(header.beneficiary)
     }
 
     /// Returns the reward in wei that the fee recipient of a block gets, or `None` if the block has
@@ -177,8 +187,8 @@ impl ChainSpec {
     }
 
     /// Returns whether a block follows post-merge rules: no difficulty, no reward, and short extra
-    /// data. On a signers' chain and after a take-over, the cluster's own blocks do so in every
-    /// fork.
+    /// data. On a PoA chain and after a take-over, the blocks that the cluster builds do so under
+    /// every hardfork.
     pub fn is_merged(&self, header: &Header) -> bool {
         self.is_merged_at(header.number) || (self.signers.is_some() && header.difficulty.is_zero())
     }
@@ -187,18 +197,19 @@ impl ChainSpec {
     /// chain keeps the rules of the cluster's first block, so one that an earlier release began
     /// keeps its proof-of-work rewards, whichever member leads.
     pub fn is_merged_after(&self, parent: &Header) -> bool {
-        let on_signers_chain = || {
+        let is_post_merge_after_poa = || {
             if parent.number <= self.first_block {
                 self.rules.merges_signers_chain
             } else {
                 parent.difficulty.is_zero() || self.signer_rules(parent).is_some()
             }
         };
-        self.is_merged_at(parent.number + 1) || (self.signers.is_some() && on_signers_chain())
+        self.is_merged_at(parent.number + 1)
+            || (self.signers.is_some() && is_post_merge_after_poa())
     }
 
-    /// Returns whether `header` must follow post-merge rules as the child of `parent`. A foreign
-    /// block never follows one that the cluster built.
+    /// Returns whether `header` must follow post-merge rules as the child of `parent`. A PoA block
+    /// never follows one that the cluster built.
     pub fn requires_merge(&self, parent: &Header, header: &Header) -> bool {
         self.is_merged(header) || (parent.number > self.first_block && self.is_merged(parent))
     }
@@ -208,12 +219,12 @@ impl ChainSpec {
             || self.taken_over_at.is_some_and(|last| number > last)
     }
 
-    /// Fails if a fork after Paris is scheduled without Paris.
+    /// Fails if a hardfork after Paris is scheduled without Paris.
     pub(crate) fn check_paris(&self) -> Result<(), GenesisError> {
         check_order(&self.forks, false)
     }
 
-    /// Returns these rules for a chain that begins at this block.
+    /// Returns this specification for a chain that starts at the given block.
     pub(crate) fn with_first_block(self, first_block: u64) -> Self {
         Self { first_block, ..self }
     }
@@ -223,8 +234,8 @@ impl ChainSpec {
         Self { rules: ChainRules::of(options), ..self }
     }
 
-    /// Returns these rules with the settings that change how blocks execute: the genesis' limit of
-    /// code size, and operators' changes in the order of their first blocks.
+    /// Returns this specification with the settings that change how blocks execute: the genesis'
+    /// code size limit, and operators' changes in the order of their first blocks.
     pub(crate) fn with_settings(
         &self,
         options: &ClusterOptions,
@@ -244,8 +255,8 @@ impl ChainSpec {
         }
     }
 
-    /// Returns the maximum code size at a block, if a setting replaces the fork's limit (EIP-170).
-    /// Init code may be twice as long (EIP-3860).
+    /// Returns the maximum code size at a block, if a setting replaces the hardfork's limit
+    /// (EIP-170). Init code may be twice as long (EIP-3860).
     pub fn code_size_limit(&self, block: u64) -> Option<usize> {
         let (_, limit) = self.code_size_limits.iter().rfind(|(from, _)| *from <= block)?;
         Some(usize::try_from(*limit).unwrap_or(usize::MAX))
@@ -256,29 +267,30 @@ impl ChainSpec {
         self.contract_installs.contains(&block)
     }
 
-    /// Returns the rules that do not depend on the fork. Only the specification of
-    /// [`Settings::spec`](crate::Settings::spec) has the chain's own; any other has those of a
-    /// production chain.
+    /// Returns the chain rules that do not depend on the hardfork. Only the specification from
+    /// [`Settings::spec`](crate::Settings::spec) has the chain's actual rules; any other has those
+    /// of a production chain.
     pub fn rules(&self) -> ChainRules {
         self.rules
     }
 
     /// Returns the base fee of the block after `parent` (EIP-1559); `None` if the parent has none.
     pub fn next_base_fee(&self, parent: &Header) -> Option<u64> {
-        let stays = parent.number == self.first_block || parent.base_fee_per_gas == Some(0);
-        if stays && self.rules.holds_initial_base_fee {
+        let may_hold_base_fee =
+            parent.number == self.first_block || parent.base_fee_per_gas == Some(0);
+        if may_hold_base_fee && self.rules.holds_initial_base_fee {
             parent.base_fee_per_gas
         } else {
             parent.next_block_base_fee(BaseFeeParams::ethereum())
         }
     }
 
-    /// Returns these rules with another chain id.
+    /// Returns this specification with another chain id.
     pub(crate) fn with_chain_id(&self, chain_id: u64) -> Self {
         Self { chain_id, config: ChainConfig { chain_id, ..self.config.clone() }, ..self.clone() }
     }
 
-    /// The config as it was read, unknown keys included.
+    /// Returns the chain config as it was read, including unknown keys.
     pub fn config(&self) -> &ChainConfig {
         &self.config
     }
@@ -286,60 +298,61 @@ impl ChainSpec {
     /// Returns the terminal total difficulty, if the merge height must be derived from the blocks.
     /// `mergeNetsplitBlock` does not give that height: it may come later, as on Sepolia.
     pub fn terminal_total_difficulty(&self) -> Option<U256> {
-        let terminal = self.config.terminal_total_difficulty?;
-        (!merged_from_genesis(&self.config, terminal)).then_some(terminal)
+        let terminal_difficulty = self.config.terminal_total_difficulty?;
+        (!merged_from_genesis(&self.config, terminal_difficulty)).then_some(terminal_difficulty)
     }
 
-    /// Returns these rules with the first proof-of-stake block set to `block`, or unknown if
+    /// Returns this specification with the first proof-of-stake block set to `block`, or unknown if
     /// `None`.
     pub fn merged_at(&self, block: Option<u64>) -> Result<Self, GenesisError> {
         let mut config = self.config.clone();
         config.merge_netsplit_block = block;
         config.terminal_total_difficulty_passed = false;
-        let forks = fork_conditions(&config);
-        check_order(&forks, self.signers.is_some() || self.taken_over_at.is_some())?;
-        Ok(Self { config, forks, ..self.clone() })
+        let hardforks = fork_conditions(&config);
+        check_order(&hardforks, self.signers.is_some() || self.taken_over_at.is_some())?;
+        Ok(Self { config, forks: hardforks, ..self.clone() })
     }
 
-    /// Returns these rules with changed fork activations, keyed as in a genesis file, and changed
-    /// blob limits.
+    /// Returns this specification with changed hardfork activations, keyed as in a genesis file,
+    /// and changed blob limits.
     pub(crate) fn with_forks<'a>(
         &self,
-        forks: impl Iterator<Item = (&'a String, &'a Option<u64>)>,
+        hardforks: impl Iterator<Item = (&'a String, &'a Option<u64>)>,
         blobs: impl Iterator<Item = (&'a String, &'a BlobLimits)>,
     ) -> Result<Self, GenesisError> {
         let mut config = serde_json::to_value(portable_config(&self.config))?;
-        for (key, at) in forks {
-            config[key] = (*at).into();
+        for (key, activation) in hardforks {
+            config[key] = (*activation).into();
         }
-        for (fork, blobs) in blobs {
-            config["blobSchedule"][fork] = serde_json::to_value(blobs)?;
+        for (hardfork, blobs) in blobs {
+            config["blobSchedule"][hardfork] = serde_json::to_value(blobs)?;
         }
         let spec = Self::build(&serde_json::from_value(config)?, self.taken_over_at)?;
         Ok(spec.with_first_block(self.first_block))
     }
 
-    /// The height or time at which a fork begins, by its key of a genesis file.
+    /// Returns the activation height or timestamp of the hardfork with this genesis key.
     pub(crate) fn fork_start(&self, key: &str) -> Option<u64> {
         serde_json::to_value(portable_config(&self.config)).ok()?.get(key)?.as_u64()
     }
 
-    /// Returns the condition under which a fork is active.
-    pub fn activation(&self, fork: Hardfork) -> ForkCondition {
-        self.forks[fork as usize].1
+    /// Returns the condition under which a hardfork is active.
+    pub fn activation(&self, hardfork: Hardfork) -> ForkCondition {
+        self.forks[hardfork as usize].1
     }
 
-    /// Returns the latest fork that is active at a block.
+    /// Returns the latest hardfork that is active at a block.
     pub fn fork_of(&self, header: &Header) -> Hardfork {
         let is_active = |condition: &ForkCondition| match condition {
             ForkCondition::Timestamp(time) => header.timestamp >= *time,
             condition => condition.active_at_block(header.number),
         };
         let active = self.forks.iter().rfind(|(_, condition)| is_active(condition));
-        active.map_or(Hardfork::Frontier, |(fork, _)| *fork)
+        active.map_or(Hardfork::Frontier, |(hardfork, _)| *hardfork)
     }
 
-    /// Blob target, maximum and fee fraction at a time; `None` before Cancun (EIP-7840, EIP-7892).
+    /// Returns the blob target, maximum and fee update fraction at a timestamp; `None` before
+    /// Cancun (EIP-7840, EIP-7892).
     pub fn blob_params(&self, timestamp: u64) -> Option<BlobParams> {
         if !self.is_cancun_active_at_timestamp(timestamp) {
             return None;
@@ -358,9 +371,10 @@ impl ChainSpec {
 }
 
 impl EthereumHardforks for ChainSpec {
-    fn ethereum_fork_activation(&self, fork: EthereumHardfork) -> ForkCondition {
-        // The table lists alloy's forks in alloy's order, up to the newest that this release runs.
-        self.forks.get(fork as usize).map_or(ForkCondition::Never, |(_, condition)| *condition)
+    fn ethereum_fork_activation(&self, hardfork: EthereumHardfork) -> ForkCondition {
+        // The table lists alloy's hardforks in alloy's order, up to the newest that this release
+        // runs.
+        self.forks.get(hardfork as usize).map_or(ForkCondition::Never, |(_, condition)| *condition)
     }
 }
 
@@ -380,29 +394,29 @@ fn blob_schedule(config: &ChainConfig) -> BlobScheduleBlobParams {
     config.blob_schedule_blob_params()
 }
 
-/// Returns the condition of every fork, in the order of [`Hardfork::ALL`].
+/// Returns the condition of every hardfork, in the order of [`Hardfork::ALL`].
 fn fork_conditions(config: &ChainConfig) -> Vec<(Hardfork, ForkCondition)> {
-    Hardfork::all().map(|fork| (fork, fork_condition(config, fork))).collect()
+    Hardfork::all().map(|hardfork| (hardfork, fork_condition(config, hardfork))).collect()
 }
 
-fn fork_condition(config: &ChainConfig, fork: Hardfork) -> ForkCondition {
-    let start = match fork {
+fn fork_condition(config: &ChainConfig, hardfork: Hardfork) -> ForkCondition {
+    let activation = match hardfork {
         Hardfork::Frontier => Some(0),
-        Hardfork::Dao => fork.start(config).filter(|_| config.dao_fork_support),
+        Hardfork::Dao => hardfork.start(config).filter(|_| config.dao_fork_support),
         // geth: a missing petersburgBlock means it came with Constantinople.
-        Hardfork::Petersburg => fork.start(config).or(config.constantinople_block),
+        Hardfork::Petersburg => hardfork.start(config).or(config.constantinople_block),
         Hardfork::Paris => return paris(config),
-        _ => fork.start(config),
+        _ => hardfork.start(config),
     };
-    match start {
-        Some(time) if fork.begins_at_time() => ForkCondition::Timestamp(time),
+    match activation {
+        Some(time) if hardfork.begins_at_time() => ForkCondition::Timestamp(time),
         Some(block) => ForkCondition::Block(block),
         None => ForkCondition::Never,
     }
 }
 
-/// A chain merges at block 0 when its terminal total difficulty is zero or known to be passed, else
-/// at `mergeNetsplitBlock`.
+/// Returns the activation condition of Paris. A chain merges at block 0 if its terminal total
+/// difficulty is zero or known to be passed, and otherwise at `mergeNetsplitBlock`.
 fn paris(config: &ChainConfig) -> ForkCondition {
     let Some(total_difficulty) = config.terminal_total_difficulty else {
         return ForkCondition::Never;
@@ -419,34 +433,34 @@ fn paris(config: &ChainConfig) -> ForkCondition {
     }
 }
 
-fn merged_from_genesis(config: &ChainConfig, terminal: U256) -> bool {
-    terminal.is_zero()
+fn merged_from_genesis(config: &ChainConfig, terminal_difficulty: U256) -> bool {
+    terminal_difficulty.is_zero()
         || (config.terminal_total_difficulty_passed && config.merge_netsplit_block.is_none())
 }
 
-/// A fork may only be set when those it builds on are, and must not begin before them. Difficulty
-/// bombs, the DAO fork and blob-parameter forks are optional. So is Paris on a chain whose own
-/// blocks have its rules anyway.
+/// Checks that no hardfork is scheduled without, or before, those that it builds on. Difficulty
+/// bomb delays, the DAO fork and blob-parameter hardforks are optional. So is Paris on a chain
+/// where the cluster's blocks follow post-merge rules anyway.
 fn check_order(
-    forks: &[(Hardfork, ForkCondition)],
+    hardforks: &[(Hardfork, ForkCondition)],
     is_paris_optional: bool,
 ) -> Result<(), GenesisError> {
-    let mut last = (Hardfork::Frontier, ForkCondition::Block(0));
-    for &(fork, condition) in forks {
-        let is_left_out = fork == Hardfork::Paris && condition == ForkCondition::Never;
-        if fork.kind() != HardforkKind::Rules || (is_left_out && is_paris_optional) {
+    let mut previous = (Hardfork::Frontier, ForkCondition::Block(0));
+    for &(hardfork, condition) in hardforks {
+        let is_omitted = hardfork == Hardfork::Paris && condition == ForkCondition::Never;
+        if hardfork.kind() != HardforkKind::Rules || (is_omitted && is_paris_optional) {
             continue;
         }
-        let backwards = match (last.1, condition) {
+        let is_out_of_order = match (previous.1, condition) {
             (ForkCondition::Never, later) => !matches!(later, ForkCondition::Never),
             (ForkCondition::Block(a), ForkCondition::Block(b)) => b < a,
             (ForkCondition::Timestamp(a), ForkCondition::Timestamp(b)) => b < a,
             _ => false,
         };
-        if backwards {
-            return Err(GenesisError::ForkOrder { earlier: last.0, later: fork });
+        if is_out_of_order {
+            return Err(GenesisError::ForkOrder { earlier: previous.0, later: hardfork });
         }
-        last = (fork, condition);
+        previous = (hardfork, condition);
     }
     Ok(())
 }

@@ -7,12 +7,12 @@
 use crate::EntryError;
 use alloy_primitives::{Address, B256, U256, map::B256Map};
 
-/// Tag of a word that was written before. Its dictionary index follows.
+/// The tag of a word that is already in the dictionary. Its dictionary index follows.
 const REPEATED: u8 = 0xff;
 /// Minimum number of significant bytes for a word to enter the dictionary.
 const TABLED_BYTES_MIN: usize = 5;
 
-/// Writes values one after the other.
+/// An encoder that appends values in the compact log entry encoding.
 #[derive(Debug, Default)]
 pub(crate) struct Writer {
     bytes: Vec<u8>,
@@ -84,13 +84,13 @@ impl Writer {
         if significant_bytes(&word.0) < TABLED_BYTES_MIN {
             return self.trimmed(&word.0);
         }
-        let next = self.places.len() as u64;
-        let place = *self.places.entry(*word).or_insert(next);
-        if place == next {
+        let next_index = self.places.len() as u64;
+        let dictionary_index = *self.places.entry(*word).or_insert(next_index);
+        if dictionary_index == next_index {
             self.trimmed(&word.0);
         } else {
             self.bytes.push(REPEATED);
-            self.integer(place);
+            self.integer(dictionary_index);
         }
     }
 
@@ -104,7 +104,7 @@ fn significant_bytes(word: &[u8; 32]) -> usize {
     U256::from_be_bytes(*word).byte_len()
 }
 
-/// Reads what a [`Writer`] wrote.
+/// A decoder for the output of [`Writer`].
 #[derive(Debug)]
 pub(crate) struct Reader<'a> {
     rest: &'a [u8],
@@ -159,8 +159,8 @@ impl<'a> Reader<'a> {
     }
 
     pub(crate) fn difference(&mut self, from: u64) -> Result<u64, EntryError> {
-        let coded = self.integer()?;
-        Ok(from.wrapping_add((coded >> 1) ^ (coded & 1).wrapping_neg()))
+        let zigzag = self.integer()?;
+        Ok(from.wrapping_add((zigzag >> 1) ^ (zigzag & 1).wrapping_neg()))
     }
 
     pub(crate) fn raw(&mut self, length: usize) -> Result<&'a [u8], EntryError> {
@@ -194,13 +194,17 @@ impl<'a> Reader<'a> {
     }
 
     pub(crate) fn word(&mut self) -> Result<B256, EntryError> {
-        let code = self.byte()?;
-        if code == REPEATED {
-            let place = usize::try_from(self.integer()?).unwrap_or(usize::MAX);
-            return self.table.get(place).copied().ok_or(EntryError::Malformed("repeated word"));
+        let tag = self.byte()?;
+        if tag == REPEATED {
+            let dictionary_index = usize::try_from(self.integer()?).unwrap_or(usize::MAX);
+            return self
+                .table
+                .get(dictionary_index)
+                .copied()
+                .ok_or(EntryError::Malformed("repeated word"));
         }
-        let word = B256::new(self.trimmed(code)?);
-        if usize::from(code) >= TABLED_BYTES_MIN {
+        let word = B256::new(self.trimmed(tag)?);
+        if usize::from(tag) >= TABLED_BYTES_MIN {
             self.table.push(word);
         }
         Ok(word)

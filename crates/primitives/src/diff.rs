@@ -11,34 +11,34 @@ use std::collections::BTreeMap;
 pub struct StateDiff {
     /// The changed accounts, sorted by address.
     pub accounts: Vec<AccountDiff>,
-    /// Code that the block brought into the state, sorted by its keccak256.
+    /// The contract code that the block added to the state, sorted by code hash.
     pub codes: Vec<Bytes>,
 }
 
-/// The change of one account.
+/// The changes to one account and its storage.
 #[derive(Clone, Debug, PartialEq, Eq, RlpEncodable, RlpDecodable)]
 pub struct AccountDiff {
     /// The account's address.
     pub address: Address,
     /// The change of the account's nonce, balance and code hash.
     pub change: AccountChange,
-    /// Every slot not named in `storage` becomes zero (self-destruct, or creation over old
-    /// storage).
+    /// Whether every slot that is not in `storage` becomes zero, as after a self-destruct or a
+    /// creation over old storage.
     pub storage_wiped: bool,
-    /// New values sorted by slot; zero removes the slot.
+    /// The changed storage slots, sorted by slot. A zero value removes the slot.
     pub storage: Vec<SlotChange>,
 }
 
-/// A storage slot and the value it ends with.
+/// A changed storage slot and its final value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, RlpEncodable, RlpDecodable)]
 pub struct SlotChange {
-    /// The slot's number, not hashed.
+    /// The storage key, not hashed.
     pub slot: U256,
     /// The new value; zero removes the slot.
     pub value: U256,
 }
 
-/// The account's own fields after the block.
+/// The change to an account's nonce, balance and code hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AccountChange {
     /// Only the storage changed.
@@ -50,7 +50,7 @@ pub enum AccountChange {
 }
 
 impl StateDiff {
-    /// Whether nothing changed.
+    /// Returns whether the diff changes no account.
     pub fn is_empty(&self) -> bool {
         self.accounts.is_empty()
     }
@@ -61,15 +61,17 @@ impl StateDiff {
             return self.clone();
         }
         let mut accounts = Vec::with_capacity(self.accounts.len() + later.accounts.len());
-        let mut first = self.accounts.iter().peekable();
+        let mut earlier_accounts = self.accounts.iter().peekable();
         for change in &later.accounts {
-            while let Some(before) = first.next_if(|before| before.address < change.address) {
-                accounts.push(before.clone());
+            while let Some(earlier) =
+                earlier_accounts.next_if(|earlier| earlier.address < change.address)
+            {
+                accounts.push(earlier.clone());
             }
-            let before = first.next_if(|before| before.address == change.address);
-            accounts.push(before.map_or_else(|| change.clone(), |b| b.followed_by(change)));
+            let earlier = earlier_accounts.next_if(|earlier| earlier.address == change.address);
+            accounts.push(earlier.map_or_else(|| change.clone(), |b| b.followed_by(change)));
         }
-        accounts.extend(first.cloned());
+        accounts.extend(earlier_accounts.cloned());
         let mut codes: Vec<(B256, Bytes)> =
             self.codes.iter().chain(&later.codes).map(|c| (keccak256(c), c.clone())).collect();
         codes.sort_unstable_by_key(|(hash, _)| *hash);
@@ -82,7 +84,7 @@ impl StateDiff {
         self.accounts.len() + self.accounts.iter().map(|a| a.storage.len()).sum::<usize>()
     }
 
-    /// Asserts the order that every reader relies on.
+    /// Asserts that accounts and slots are sorted and unique, which every reader relies on.
     pub fn assert_sorted(&self) {
         assert!(
             self.accounts.is_sorted_by(|a, b| a.address < b.address),
@@ -226,13 +228,13 @@ mod tests {
                 let start = StateDiff { accounts: options[1].clone(), codes: Vec::new() };
                 let first = StateDiff { accounts: first.clone(), codes: codes(&[1]) };
                 let second = StateDiff { accounts: second.clone(), codes: codes(&[2]) };
-                let mut apart = MemoryState::default();
-                let mut joined = MemoryState::default();
-                [&start, &first, &second].iter().for_each(|diff| apart.apply(diff));
-                let both = first.followed_by(&second);
-                both.assert_sorted();
-                [&start, &both].iter().for_each(|diff| joined.apply(diff));
-                assert_eq!(joined, apart, "{first:?} {second:?}");
+                let mut sequential = MemoryState::default();
+                let mut merged = MemoryState::default();
+                [&start, &first, &second].iter().for_each(|diff| sequential.apply(diff));
+                let merged_diff = first.followed_by(&second);
+                merged_diff.assert_sorted();
+                [&start, &merged_diff].iter().for_each(|diff| merged.apply(diff));
+                assert_eq!(merged, sequential, "{first:?} {second:?}");
             }
         }
     }

@@ -1,8 +1,8 @@
 //! The application entries of the Raft log and their encoding.
 //!
-//! An entry is `version, kind, payload`: a compact encoding on the transaction hot path
-//! (`bytes.rs`), RLP for a consensus client's requests, JSON for settings and development.
-//! Transactions travel as `sender, EIP-2718 bytes`: the gateway has recovered the sender, and
+//! An entry is `version, kind, payload`. The payload has a compact encoding on the transaction hot
+//! path, RLP for a consensus client's requests, and JSON for settings and development commands.
+//! Transactions are encoded as `sender, EIP-2718 bytes`: the gateway has recovered the sender, and
 //! members of one cluster trust each other (crash faults only).
 
 mod at_rest;
@@ -21,10 +21,10 @@ use alloy_primitives::{Address, B256, Bytes, Log};
 use alloy_rlp::{Decodable, Encodable, RlpDecodable, RlpEncodable};
 use std::sync::Arc;
 
-/// The oldest version of an entry that is read.
+/// The oldest log entry version that this release can decode.
 pub const FIRST_VERSION: u8 = 3;
-/// The newest version of an entry that is read. Members of an earlier release refuse a newer entry
-/// by its first byte.
+/// The newest log entry version that this release can decode. Members of an earlier release refuse
+/// a newer entry by its first byte.
 pub const ENTRY_VERSION: u8 = 4;
 
 /// The first two bytes of an entry: version and kind. Each kind has its own version. A change of
@@ -55,16 +55,16 @@ const BLOCK_TX_BYTES_EXPECTED: usize = 64;
 /// One application entry of the Raft log.
 #[derive(Clone, Debug, PartialEq)]
 pub enum LogEntry {
-    /// Transactions enter the replicated pool.
+    /// Admits a batch of transactions to the replicated pool.
     Admit(AdmitBatch),
-    /// A block joins the chain.
+    /// Appends a block that the leader built from pool transactions.
     Block(Box<BlockEntry>),
-    /// A block joins the chain with transactions that were not admitted before. Written from
+    /// Appends a block together with its transactions, which were not admitted before. Written from
     /// cluster version 3 on.
     InstantBlock(Box<InstantBlockEntry>),
     /// Appends a block that a consensus client submitted.
     Payload(Box<PayloadEntry>),
-    /// A consensus client sets the head; blocks above it are unwound.
+    /// Sets the head as a consensus client requested, and unwinds the blocks above it.
     Forkchoice(ForkchoiceEntry),
     /// Changes the cluster's settings from this entry on.
     Settings(Box<SettingsEntry>),
@@ -73,23 +73,24 @@ pub enum LogEntry {
         /// A lower bound on the `pool_index` of all blocks that are applied later.
         pool_index: u64,
     },
-    /// Old transactions behind nonce gaps leave the pool. Written from cluster version 2 on.
+    /// Removes old transactions behind nonce gaps from the pool. Written from cluster version 2 on.
     Expire {
-        /// Only transactions with a lower id have expired.
+        /// The expiry bound: only transactions with a lower admission id have expired.
         below: AdmissionId,
     },
     /// Stores a payload that a consensus client submitted, which may later become the head.
     NamedPayload(Box<NamedPayload>),
-    /// A consensus client sets the head, possibly on another branch.
+    /// Sets the head as a consensus client requested, possibly on another branch.
     NewHead(Box<NewHeadEntry>),
     /// A test method's command to a development chain.
     Development(Box<DevelopmentEntry>),
-    /// Upstream values of a fork. If a key appears twice, the first value in the log wins.
+    /// Records values that a fork has fetched from its upstream. If a key appears twice, the first
+    /// value in the log wins.
     BaseValues(Vec<BaseValue>),
     /// Identifies the entries of this term's leader. From cluster version 5 on, it is a leader's
     /// first entry.
     Leadership {
-        /// A random number.
+        /// A random number that identifies the leadership.
         id: u64,
     },
 }
@@ -102,14 +103,15 @@ pub struct AdmitBatch {
     pub transactions: Vec<Transaction>,
 }
 
-/// A block as the leader proposes it: transactions by reference, results by value.
+/// The log entry of a block that the leader built. It refers to transactions by admission id, and
+/// contains their execution results.
 #[derive(Clone, Debug, PartialEq)]
 pub struct BlockEntry {
     /// The complete header, including the state root.
     pub header: Header,
-    /// Pool transactions in block order.
+    /// The admission ids of the block's transactions, in block order.
     pub transactions: Vec<AdmissionId>,
-    /// Pool transactions that can never run and leave the pool with this block.
+    /// The pool transactions that can never execute, and that this block removes from the pool.
     pub dropped: Vec<DroppedTransaction>,
     /// One receipt per transaction.
     pub receipts: Vec<Receipt>,
@@ -125,13 +127,13 @@ pub struct BlockEntry {
     pub access_list: Option<Bytes>,
 }
 
-/// A batch together with the block that consists of it. If the block is rejected, the batch is
-/// offered to the pool.
+/// A log entry that holds a batch of new transactions and the block that consists of them. If the
+/// block is rejected, the batch is offered to the pool.
 #[derive(Clone, Debug, PartialEq)]
 pub struct InstantBlockEntry {
     /// The block's transactions, in order. The header's transactions root binds the block to them.
     pub batch: AdmitBatch,
-    /// The block. It names no admission ids.
+    /// The block built from the batch. Its list of admission ids is empty.
     pub block: BlockEntry,
 }
 
@@ -140,17 +142,18 @@ pub struct InstantBlockEntry {
 pub struct DroppedTransaction {
     /// The transaction's admission id.
     pub id: AdmissionId,
-    /// The reason for dropping it.
+    /// The reason why the transaction is dropped.
     pub reason: DropReason,
 }
 
-/// Why a transaction was dropped.
+/// The reason why a block drops a transaction from the pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum DropReason {
-    /// The rules of the fork forbid it on any state (intrinsic gas, gas limit, type).
+    /// The transaction is invalid on any state under the active hardfork (intrinsic gas, gas limit,
+    /// type).
     Invalid = 1,
-    /// Executing it made the executor panic or run past its time.
+    /// The transaction made the executor panic or exceed its time limit.
     Poison = 2,
 }
 
@@ -163,13 +166,13 @@ pub enum EntryError {
     /// The entry has an unsupported version.
     #[error("log entry version {got} is not supported, the newest is {ENTRY_VERSION}")]
     Version {
-        /// Version found.
+        /// The entry's version byte.
         got: u8,
     },
-    /// A kind that this version does not know.
+    /// The entry's kind is unknown for its version.
     #[error("unknown log entry kind {got}")]
     Kind {
-        /// Kind found.
+        /// The entry's kind byte.
         got: u8,
     },
     /// The payload does not decode, for the given reason.
@@ -282,22 +285,22 @@ impl LogEntry {
     }
 }
 
-/// Returns whether bytes of the log begin a [`LogEntry::Admit`].
+/// Returns whether an encoded log entry is a [`LogEntry::Admit`], judging by its tag.
 pub fn is_admit(bytes: &[u8]) -> bool {
     bytes.starts_with(&ADMIT)
 }
 
-/// Returns whether bytes of the log begin a [`LogEntry::Development`].
+/// Returns whether an encoded log entry is a [`LogEntry::Development`], judging by its tag.
 pub fn is_development(bytes: &[u8]) -> bool {
     bytes.starts_with(&DEVELOPMENT)
 }
 
-/// Whether bytes of the log begin a [`LogEntry::NamedPayload`].
+/// Returns whether an encoded log entry is a [`LogEntry::NamedPayload`], judging by its tag.
 pub fn is_named_payload(bytes: &[u8]) -> bool {
     bytes.starts_with(&NAMED_PAYLOAD)
 }
 
-/// Whether bytes of the log begin a [`LogEntry::NewHead`].
+/// Returns whether an encoded log entry is a [`LogEntry::NewHead`], judging by its tag.
 pub fn is_new_head(bytes: &[u8]) -> bool {
     bytes.starts_with(&NEW_HEAD)
 }
@@ -399,8 +402,8 @@ pub fn encode_transactions(transactions: &[Transaction]) -> Vec<u8> {
 
 /// Decodes the output of [`encode_transactions`] from the front of `bytes`.
 pub fn decode_transactions(bytes: &mut &[u8]) -> Result<Vec<Transaction>, EntryError> {
-    let wire = WireTransactions::decode(bytes)?;
-    wire.transactions.into_iter().map(decode_transaction).collect()
+    let rlp = WireTransactions::decode(bytes)?;
+    rlp.transactions.into_iter().map(decode_transaction).collect()
 }
 
 /// Encodes a block's receipts as RLP without blooms, for storage.
@@ -410,8 +413,8 @@ pub fn encode_receipts(receipts: &[Receipt]) -> Vec<u8> {
 
 /// Decodes the output of [`encode_receipts`].
 pub fn decode_receipts(mut bytes: &[u8]) -> Result<Vec<Receipt>, EntryError> {
-    let wire = Vec::<WireReceipt>::decode(&mut bytes)?;
-    Ok(wire.into_iter().map(Receipt::try_from).collect::<Result<_, _>>()?)
+    let rlp = Vec::<WireReceipt>::decode(&mut bytes)?;
+    Ok(rlp.into_iter().map(Receipt::try_from).collect::<Result<_, _>>()?)
 }
 
 /// Decodes one item of the list that [`encode_transactions`] writes.
@@ -431,8 +434,8 @@ fn frame(tag: Tag, payload: &impl Encodable) -> Bytes {
     out.into()
 }
 
-pub(crate) fn decode_transaction(wire: WireTransaction) -> Result<Transaction, EntryError> {
-    Ok(Arc::new(Recovered::new_unchecked(decode_envelope(&wire.raw)?, wire.sender)))
+pub(crate) fn decode_transaction(rlp: WireTransaction) -> Result<Transaction, EntryError> {
+    Ok(Arc::new(Recovered::new_unchecked(decode_envelope(&rlp.raw)?, rlp.sender)))
 }
 
 fn decode_envelope(mut raw: &[u8]) -> Result<TxEnvelope, EntryError> {
@@ -487,14 +490,14 @@ impl From<&Receipt> for WireReceipt {
 impl TryFrom<WireReceipt> for Receipt {
     type Error = alloy_rlp::Error;
 
-    fn try_from(wire: WireReceipt) -> alloy_rlp::Result<Self> {
-        let status = match wire.status.as_ref() {
+    fn try_from(rlp: WireReceipt) -> alloy_rlp::Result<Self> {
+        let status = match rlp.status.as_ref() {
             [0] => Eip658Value::Eip658(false),
             [1] => Eip658Value::Eip658(true),
             root if root.len() == 32 => Eip658Value::PostState(B256::from_slice(root)),
             _ => return Err(alloy_rlp::Error::Custom("receipt status")),
         };
-        Ok(Self { status, cumulative_gas_used: wire.cumulative_gas_used, logs: wire.logs })
+        Ok(Self { status, cumulative_gas_used: rlp.cumulative_gas_used, logs: rlp.logs })
     }
 }
 
@@ -522,9 +525,9 @@ mod tests {
         let admit = LogEntry::Admit(AdmitBatch::default());
         assert_eq!(admit.encode(), [3, 1, 0][..]);
         assert_eq!(LogEntry::decode(&[3, 1, 0]), Ok(admit));
-        let room = LogEntry::MakeRoom { pool_index: 0x102 };
-        assert_eq!(room.encode(), [4, 6, 0x82, 1, 2][..]);
-        assert_eq!(LogEntry::decode(&room.encode()), Ok(room));
+        let evict = LogEntry::MakeRoom { pool_index: 0x102 };
+        assert_eq!(evict.encode(), [4, 6, 0x82, 1, 2][..]);
+        assert_eq!(LogEntry::decode(&evict.encode()), Ok(evict));
         let expire = LogEntry::Expire { below: AdmissionId(0x102) };
         assert_eq!(expire.encode(), [4, 8, 0x82, 1, 2][..]);
         assert_eq!(LogEntry::decode(&expire.encode()), Ok(expire));

@@ -1,9 +1,9 @@
 //! The state of a fork: local changes over the state of another chain, the *base*.
 //!
 //! The store holds the local changes as an ordinary state, in which zero and absent are the same.
-//! So a slot that was set to zero and an account that was removed each get a *mark*: a slot of one
-//! reserved account, which hides the base value. Trie, history and scrub are unaware of forks, and
-//! the state root does not depend on which base values were fetched.
+//! So a slot that was set to zero and an account that was removed each get a *tombstone*: a slot of
+//! one reserved account, which hides the base value. Trie, history and scrub are unaware of forks,
+//! and the state root does not depend on which base values were fetched.
 
 use crate::{Account, AccountChange, AccountDiff, SlotChange, StateDiff, StateError, StateReader};
 use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U256, address, keccak256};
@@ -11,7 +11,8 @@ use alloy_rlp::{RlpDecodable, RlpEncodable};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// The account whose storage holds the marks. Slot 0 holds the state root of the forked block.
+/// The reserved account whose storage holds a fork's tombstones, which hide upstream values that
+/// were deleted locally. Slot 0 holds the state root of the forked block.
 pub const FORK_MARKS: Address = address!("0xffffffffffffffffffffffffffffff666f726b73");
 
 /// The block of another chain at which a fork begins. Its number, time and fees are in the genesis
@@ -19,16 +20,16 @@ pub const FORK_MARKS: Address = address!("0xffffffffffffffffffffffffffffff666f72
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct ForkedBlock {
-    /// The other chain's id; the fork may have another.
+    /// The upstream chain's id. The fork may use a different one.
     pub chain_id: u64,
-    /// The block's hash on that chain, which the first local block names as its parent.
+    /// The block's hash on the upstream chain, which is the parent hash of the first local block.
     pub hash: B256,
     /// The block's gas used, which determines the next base fee.
     pub gas_used: u64,
     /// PREVRANDAO of every local block, for chains on which that opcode still gives the difficulty.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub prev_randao: Option<B256>,
-    /// The time at which the fork's clock showed the block's timestamp, milliseconds since 1970.
+    /// The Unix time in milliseconds at which the fork's clock was set to the block's timestamp.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub forked_at_ms: Option<u64>,
     /// The number of the block at which the fork first began, if it has been reset to another
@@ -41,8 +42,8 @@ pub struct ForkedBlock {
     pub first_hashes: Option<[B256; 2]>,
 }
 
-/// An upstream value as the log and the store hold it. The fork crate defines the encoding of key
-/// and bytes.
+/// A value fetched from a fork's upstream, as the log and the store hold it. The upstream crate
+/// defines the encoding of key and bytes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, RlpEncodable, RlpDecodable)]
 pub struct BaseValue {
     /// The key that identifies the value.
@@ -51,21 +52,21 @@ pub struct BaseValue {
     pub bytes: Bytes,
 }
 
-/// Reads the local value where there is one, zero where there is a mark, and otherwise the base
-/// value.
+/// A fork's state: local changes over the upstream's state. A read returns the local value if there
+/// is one, zero if there is a tombstone, and otherwise the base value.
 #[derive(Debug)]
 pub struct ForkedState<L, B> {
-    /// The local changes, with their marks.
+    /// The local changes, with their tombstones.
     pub local: L,
-    /// The other chain's state after the forked block.
+    /// The upstream chain's state after the forked block.
     pub base: B,
     /// The number of the forked block.
     pub number: u64,
 }
 
 impl<L: StateReader, B: StateReader> ForkedState<L, B> {
-    fn is_marked(&self, mark: U256) -> Result<bool, StateError> {
-        Ok(!self.local.storage(FORK_MARKS, mark)?.is_zero())
+    fn is_marked(&self, tombstone: U256) -> Result<bool, StateError> {
+        Ok(!self.local.storage(FORK_MARKS, tombstone)?.is_zero())
     }
 }
 
@@ -103,44 +104,47 @@ impl<L: StateReader, B: StateReader> StateReader for ForkedState<L, B> {
     }
 }
 
-/// Returns a block's changes as the store of a fork keeps them: with marks, and with the whole
-/// account and code wherever the storage or the account changes. `before` is the fork's state
+/// Converts a block's diff to the form that a fork stores: with tombstones, and with the whole
+/// account and code wherever the storage or the account changes. `parent_state` is the fork's state
 /// before the block.
-pub fn localize(mut diff: StateDiff, before: &impl StateReader) -> Result<StateDiff, StateError> {
-    let mut marks = BTreeSet::new();
+pub fn localize(
+    mut diff: StateDiff,
+    parent_state: &impl StateReader,
+) -> Result<StateDiff, StateError> {
+    let mut tombstones = BTreeSet::new();
     let mut codes: BTreeSet<B256> = diff.codes.iter().map(keccak256).collect();
     for change in &mut diff.accounts {
         let address = change.address;
         if change.storage_wiped || change.change == AccountChange::Deleted {
-            marks.insert(account_mark(address));
+            tombstones.insert(account_mark(address));
         }
         let cleared = change.storage.iter().filter(|slot| slot.value.is_zero());
-        marks.extend(cleared.map(|slot| slot_mark(address, slot.slot)));
+        tombstones.extend(cleared.map(|slot| slot_mark(address, slot.slot)));
         if change.change == AccountChange::Unchanged {
-            change.change = AccountChange::Set(before.account(address)?.unwrap_or_default());
+            change.change = AccountChange::Set(parent_state.account(address)?.unwrap_or_default());
         }
         if let AccountChange::Set(account) = change.change
             && account.has_code()
             && codes.insert(account.code_hash)
         {
-            diff.codes.push(before.code(account.code_hash)?);
+            diff.codes.push(parent_state.code(account.code_hash)?);
         }
     }
     diff.codes.sort_by_cached_key(|code| keccak256(code));
-    if marks.is_empty() {
+    if tombstones.is_empty() {
         return Ok(diff);
     }
-    let holder = Account { nonce: 1, balance: U256::ZERO, code_hash: KECCAK256_EMPTY };
-    let marks = AccountDiff {
+    let tombstone_account = Account { nonce: 1, balance: U256::ZERO, code_hash: KECCAK256_EMPTY };
+    let tombstones = AccountDiff {
         address: FORK_MARKS,
-        change: AccountChange::Set(holder),
+        change: AccountChange::Set(tombstone_account),
         storage_wiped: false,
-        storage: marks.into_iter().map(|slot| SlotChange { slot, value: U256::ONE }).collect(),
+        storage: tombstones.into_iter().map(|slot| SlotChange { slot, value: U256::ONE }).collect(),
     };
-    Ok(diff.followed_by(&StateDiff { accounts: vec![marks], codes: Vec::new() }))
+    Ok(diff.followed_by(&StateDiff { accounts: vec![tombstones], codes: Vec::new() }))
 }
 
-/// Returns the slot of the mark that hides a base account and all its storage.
+/// Returns the slot of the tombstone that hides a base account and all its storage.
 fn account_mark(address: Address) -> U256 {
     keccak256(address).into()
 }
@@ -154,9 +158,9 @@ mod tests {
     use super::*;
     use crate::MemoryState;
 
-    /// A random change of four accounts with four slots each. Zeros, removals and wipes are
+    /// Returns a random diff of four accounts with four slots each. Zeros, removals and wipes are
     /// frequent.
-    fn random_diff(whole: &MemoryState, next: &mut impl FnMut(u64) -> u64) -> StateDiff {
+    fn random_diff(full_state: &MemoryState, next: &mut impl FnMut(u64) -> u64) -> StateDiff {
         let mut diff = StateDiff::default();
         for address in (1..=4).map(Address::repeat_byte) {
             let code = Bytes::from(vec![next(250) as u8]);
@@ -165,7 +169,7 @@ mod tests {
                 balance: U256::from(next(3)),
                 code_hash: keccak256(&code),
             };
-            let old = whole.accounts.get(&address);
+            let old = full_state.accounts.get(&address);
             let (change, storage_wiped) = match (next(8), old) {
                 (0, _) => (AccountChange::Deleted, true),
                 (1, _) => (AccountChange::Set(account), true),
@@ -201,28 +205,28 @@ mod tests {
                 random = keccak256(random);
                 u64::from(random[0]) % bound
             };
-            let mut whole = MemoryState::default();
+            let mut full_state = MemoryState::default();
             for _ in 0..8 {
-                whole.apply(&random_diff(&whole, &mut next));
+                full_state.apply(&random_diff(&full_state, &mut next));
             }
             let mut fork =
-                ForkedState { local: MemoryState::default(), base: whole.clone(), number: 0 };
+                ForkedState { local: MemoryState::default(), base: full_state.clone(), number: 0 };
             for _ in 0..12 {
-                let diff = random_diff(&whole, &mut next);
-                whole.apply(&diff);
+                let diff = random_diff(&full_state, &mut next);
+                full_state.apply(&diff);
                 let local = localize(diff, &fork).unwrap();
                 local.assert_sorted();
                 fork.local.apply(&local);
                 for address in (1..=4).map(Address::repeat_byte) {
                     assert_eq!(
                         fork.account(address).unwrap(),
-                        whole.account(address).unwrap(),
+                        full_state.account(address).unwrap(),
                         "seed {seed}"
                     );
                     for slot in (0..4).map(U256::from) {
                         assert_eq!(
                             fork.storage(address, slot).unwrap(),
-                            whole.storage(address, slot).unwrap(),
+                            full_state.storage(address, slot).unwrap(),
                             "seed {seed}"
                         );
                     }

@@ -2,6 +2,7 @@
 
 mod allocation;
 mod allowlists;
+mod diagnostic;
 mod difference;
 mod dump;
 mod file;
@@ -10,8 +11,8 @@ mod forks;
 pub(crate) mod values;
 
 pub use allocation::Allocation;
+pub use diagnostic::{KeyEffect, KeyFinding};
 pub use difference::Difference;
-pub use foreign::{KeyEffect, KeyFinding};
 
 use crate::{
     Allowlist, ChainSpec, Dialect, ForkedBlock, Hardfork, StateDiff, TextError,
@@ -43,43 +44,44 @@ const MAINNET_DIFFICULTY: u128 = 58_750_000_000_000_000_000_000;
 /// earlier release with the original file.
 const SIGNERS_RULES_KEY: &str = "signersRules";
 
-/// A genesis file that was read and checked.
+/// A parsed and validated genesis file, with its chain specification, cluster options and block 0.
 #[derive(Clone, Debug)]
 pub struct ClusterGenesis {
-    /// The file's content, with an empty `alloc`.
+    /// The genesis file's content, with an empty `alloc`.
     pub genesis: Genesis,
-    /// The accounts of `alloc`.
+    /// The initial accounts, from the file's `alloc`.
     pub accounts: Arc<Allocation>,
-    /// The chain's rules.
+    /// The chain specification derived from the file's `config`.
     pub spec: ChainSpec,
-    /// The options of `config.blockraft`.
+    /// The cluster options, from the file's `config.blockraft`.
     pub options: ClusterOptions,
-    /// Block 0.
+    /// The sealed header of the genesis block.
     pub header: Sealed<Header>,
-    /// Whether this is a signers' chain whose own blocks pay no reward. It is false in a directory
-    /// of an earlier release. The first leader writes it to the log as [`ClusterOptions::signers`],
-    /// and from then on that value holds for all members.
+    /// Whether this is a proof-of-authority (PoA) chain on which the cluster's blocks pay no
+    /// reward. It is false in a data directory of an earlier release. The first leader writes it to
+    /// the log as [`ClusterOptions::signers`], and from then on that value holds for all members.
     pub has_signers_rules: bool,
-    /// Describes the forks that were added or removed when the file was read.
+    /// Messages about the hardforks that were added or removed when the file was read.
     pub notes: Vec<String>,
 }
 
-/// The section `config.blockraft`: cluster options in addition to Ethereum's rules.
+/// The cluster options of a genesis file's `config.blockraft` section, which supplement Ethereum's
+/// rules.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct ClusterOptions {
-    /// Milliseconds between blocks; 0 cuts a block as soon as there is a transaction.
+    /// The block time in milliseconds. With 0, a block is built as soon as there is a transaction.
     pub block_time_ms: u64,
-    /// MDBX environments that the state is divided into: a power of two, 1 to 16.
+    /// The number of MDBX environments that the state is divided into: a power of two, 1 to 16.
     pub shards: u8,
-    /// Receives priority fees.
+    /// The account that receives priority fees.
     pub fee_recipient: Address,
-    /// Gas limit of blocks; the genesis block's own when absent.
+    /// The block gas limit. If absent, the genesis block's gas limit applies.
     pub gas_limit: Option<u64>,
     /// Whether the base fee is permanently zero.
     pub gasless: bool,
-    /// Blocks come from a consensus client through the Engine API; the cluster makes none of its
-    /// own.
+    /// Whether a consensus client drives the chain through the Engine API. The cluster then
+    /// produces no blocks by itself.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub engine: bool,
     /// Milliseconds between blocks while there are no transactions; 0 uses the normal block time.
@@ -88,17 +90,17 @@ pub struct ClusterOptions {
     /// The minimum priority fee of a transaction, in wei per gas.
     #[serde(skip_serializing_if = "is_zero")]
     pub min_priority_fee: u64,
-    /// The chain is for development: clients may change accounts, time and the way in which blocks
-    /// are made.
+    /// Whether this is a development chain, on which clients may change accounts, time and block
+    /// production.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub development: bool,
     /// Whether a development chain enforces the transaction gas cap (EIP-7825).
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub tx_gas_cap: bool,
-    /// The program that a development chain follows where geth and anvil differ.
+    /// The client whose behaviour a development chain imitates where geth and anvil differ.
     #[serde(skip_serializing_if = "Dialect::is_default")]
     pub dialect: Dialect,
-    /// Bytes of code that a new contract may have; the fork's limit when absent.
+    /// The maximum code size of a new contract, in bytes. If absent, the hardfork's limit applies.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub code_size_limit: Option<u64>,
     /// The accounts that may send transactions; every account when absent.
@@ -107,19 +109,18 @@ pub struct ClusterOptions {
     /// The accounts that may deploy contracts; every account when absent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub deployers: Option<Allowlist>,
-    /// The chain began with the rules of a signers' chain. Only the log sets it, never a genesis
+    /// Whether the chain began with the rules of a PoA chain. Only the log sets it, never a genesis
     /// file.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub signers: bool,
-    /// Block 0 of a gasless chain keeps its base fee, as it does with Besu's `zeroBaseFee`. Not
-    /// replicated.
+    /// Whether block 0 of a gasless chain keeps its base fee, as it does with Besu's `zeroBaseFee`.
+    /// Not replicated.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub keep_genesis_base_fee: bool,
     /// The block of another chain at which this chain forks. Not replicated.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fork: Option<ForkedBlock>,
-    /// The RLP of the first block's header, if the chain begins with the state after a block. Not
-    /// replicated.
+    /// The RLP of the first block's header, if the chain starts from a state dump. Not replicated.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub first_header: Option<Bytes>,
     /// Unsupported genesis keys that the operator has chosen to ignore. Not replicated.
@@ -173,8 +174,9 @@ impl Default for ClusterOptions {
 }
 
 impl ClusterOptions {
-    /// Returns these options with the values that a follower takes from a BlockRaFT upstream. The
-    /// rules of development chains, the allowlists and the options of the data directory stay.
+    /// Returns these options with the values that a following cluster adopts from a BlockRaFT
+    /// upstream. The rules of development chains, the allowlists and the options of the data
+    /// directory are unchanged.
     pub fn adopting(self, upstream: &Self) -> Self {
         // There is no `..`, so that a new option must be classified here.
         Self {
@@ -258,13 +260,13 @@ struct RequiredKeys {
     _gas_limit: serde::de::IgnoredAny,
 }
 
-/// A genesis file that cannot start a chain.
+/// An error in reading or validating a genesis file.
 #[derive(Debug, thiserror::Error)]
 pub enum GenesisError {
     /// The file is not JSON, or not a genesis.
     #[error("invalid genesis file: {0}")]
     Json(#[from] serde_json::Error),
-    /// The forks are out of order.
+    /// The hardforks are scheduled out of order.
     #[error(
         "unsupported fork ordering: {later} is scheduled although {earlier} is not, or before it: \
          set {} first, or remove {}",
@@ -272,15 +274,15 @@ pub enum GenesisError {
         activating_keys(*.later)
     )]
     ForkOrder {
-        /// The fork that should come first.
+        /// The hardfork that must activate first.
         earlier: Hardfork,
-        /// The fork that builds on it.
+        /// The hardfork that builds on the earlier one.
         later: Hardfork,
     },
     /// `config.blockraft.shards` is invalid.
     #[error("config.blockraft.shards must be 1, 2, 4, 8 or 16, got {got}")]
     Shards {
-        /// The value found.
+        /// The shard count in the file.
         got: u8,
     },
     /// The file is not valid text.
@@ -292,7 +294,7 @@ pub enum GenesisError {
     /// A required key is missing.
     #[error("invalid genesis file: `{key}` is missing")]
     Missing {
-        /// The key.
+        /// The missing key.
         key: &'static str,
     },
     /// A key appears twice, in different spellings.
@@ -306,18 +308,18 @@ pub enum GenesisError {
     /// A value has the wrong type for its key.
     #[error("invalid genesis file: `{key}` cannot be {got}")]
     Value {
-        /// The key of the value.
+        /// The path of the key that has the invalid value.
         key: String,
-        /// The value found.
+        /// The invalid value, as the file has it.
         got: String,
     },
     /// A key of `alloc` is not an address.
     #[error("invalid genesis file: `alloc` key {got} is not an address")]
     Address {
-        /// The key found.
+        /// The `alloc` key, as the file has it.
         got: String,
     },
-    /// A state dump that does not parse.
+    /// The state dump cannot be parsed.
     #[error("invalid state dump: {0}")]
     Dump(serde_json::Error),
     /// `config.blockraft.firstHeader` does not decode.
@@ -325,28 +327,29 @@ pub enum GenesisError {
         "invalid genesis file: `config.blockraft.firstHeader` is not a valid block header: {0}"
     )]
     Header(alloy_rlp::Error),
-    /// The accounts are not the state after the first block.
+    /// The accounts do not match the state root in the first block's header.
     #[error(
         "the accounts have the state root {got}, but block {number} has {expected}: supply the complete state after \
          that block, with every address and slot (geth records them only with --cache.preimages)"
     )]
     StateRoot {
-        /// The first block.
+        /// The number of the first block.
         number: u64,
         /// The state root computed from the accounts.
         got: B256,
         /// The state root in the header.
         expected: B256,
     },
-    /// Only a development chain, and one with a first header, can begin above block 0.
+    /// The genesis block number is not 0. Only a development chain, or one with a first header, can
+    /// start above block 0.
     #[error("genesis number must be 0, got {got}")]
     Number {
-        /// The value found.
+        /// The genesis block number in the file.
         got: u64,
     },
 }
 
-/// Returns the keys of a genesis file that activate a fork, for an error message.
+/// Returns the genesis keys that activate a hardfork, formatted for an error message.
 fn activating_keys(fork: Hardfork) -> String {
     if fork == Hardfork::Paris {
         return "`terminalTotalDifficulty`".to_owned();
@@ -359,13 +362,16 @@ impl ClusterGenesis {
     /// Reads a user-supplied genesis file, tolerating common variations.
     pub fn from_file(mut bytes: impl Read) -> Result<Self, GenesisError> {
         let (mut genesis, accounts, clique) = file::read(&mut bytes)?;
-        let notes = forks::complete(&mut genesis);
+        let hardfork_notes = forks::complete(&mut genesis);
         foreign::translate(&mut genesis.config, clique.as_ref());
-        Ok(Self { notes, ..Self::with_state_root(genesis, accounts.state_root(), accounts)? })
+        Ok(Self {
+            notes: hardfork_notes,
+            ..Self::with_state_root(genesis, accounts.state_root(), accounts)?
+        })
     }
 
-    /// Reads a genesis as this program writes it. Keys in another letter case, which a data
-    /// directory of an earlier release may have, are ignored.
+    /// Parses a genesis in the form that this program writes. Keys in another letter case, which a
+    /// data directory of an earlier release may have, are ignored.
     pub fn from_json(text: &str) -> Result<Self, GenesisError> {
         let _: RequiredKeys = serde_json::from_str(text)?;
         Self::new(serde_json::from_str(text)?)
@@ -373,15 +379,15 @@ impl ClusterGenesis {
 
     /// Reads the genesis of a data directory.
     pub fn from_stored_json(mut text: impl Read) -> Result<Self, GenesisError> {
-        let (genesis, accounts, is_marked) = file::read_stored(&mut text, Accounts::Read)?;
-        Self::from_stored(genesis, accounts.state_root(), accounts, is_marked)
+        let (genesis, accounts, has_poa_rules) = file::read_stored(&mut text, Accounts::Read)?;
+        Self::from_stored(genesis, accounts.state_root(), accounts, has_poa_rules)
     }
 
     /// Reads the genesis of a data directory without its accounts, which a node has in its state.
     /// `state_root` is that of block 0.
     pub fn without_accounts(mut text: impl Read, state_root: B256) -> Result<Self, GenesisError> {
-        let (genesis, none, is_marked) = file::read_stored(&mut text, Accounts::Skip)?;
-        Self::from_stored(genesis, state_root, none, is_marked)
+        let (genesis, no_accounts, has_poa_rules) = file::read_stored(&mut text, Accounts::Skip)?;
+        Self::from_stored(genesis, state_root, no_accounts, has_poa_rules)
     }
 
     /// Builds a genesis from its stored form. Block 0 has a slot number only if one is stored;
@@ -390,11 +396,11 @@ impl ClusterGenesis {
         genesis: Genesis,
         state_root: B256,
         accounts: Allocation,
-        has_signers_rules: bool,
+        has_poa_rules: bool,
     ) -> Result<Self, GenesisError> {
         let is_of_first_release = genesis.slot_number.is_none();
         let mut genesis = Self::with_state_root(genesis, state_root, accounts)?;
-        if genesis.has_signers_rules && !has_signers_rules {
+        if genesis.has_signers_rules && !has_poa_rules {
             genesis.has_signers_rules = false;
             // Earlier releases hashed the header of a state dump as it is.
             if genesis.options.first_header.is_some() {
@@ -404,7 +410,7 @@ impl ClusterGenesis {
         Ok(genesis.of_first_release().filter(|_| is_of_first_release).unwrap_or(genesis))
     }
 
-    /// Checks a genesis and derives its block 0.
+    /// Validates a genesis and derives its block 0.
     pub fn new(mut genesis: Genesis) -> Result<Self, GenesisError> {
         let mut accounts = Allocation::default();
         for (address, account) in take(&mut genesis.alloc) {
@@ -419,7 +425,7 @@ impl ClusterGenesis {
         accounts: Allocation,
     ) -> Result<Self, GenesisError> {
         let spec = ChainSpec::new(&allowlists::without_lists(&genesis.config))?;
-        let has_signers_rules = spec.signers().is_some() && !forks::ignores_engine(&genesis.config);
+        let has_poa_rules = spec.signers().is_some() && !forks::ignores_engine(&genesis.config);
         let options = match genesis.config.extra_fields.get("blockraft") {
             Some(value) => {
                 ClusterOptions { signers: false, ..serde_json::from_value(value.clone())? }
@@ -429,8 +435,8 @@ impl ClusterGenesis {
         if !options.shards.is_power_of_two() || options.shards > 16 {
             return Err(GenesisError::Shards { got: options.shards });
         }
-        let may_begin_later = options.development || options.first_header.is_some();
-        if let Some(got) = genesis.number.filter(|number| *number != 0 && !may_begin_later) {
+        let may_start_above_zero = options.development || options.first_header.is_some();
+        if let Some(got) = genesis.number.filter(|number| *number != 0 && !may_start_above_zero) {
             return Err(GenesisError::Number { got });
         }
         let first_block = genesis.number.filter(|_| options.fork.is_none()).unwrap_or(0);
@@ -441,16 +447,24 @@ impl ClusterGenesis {
         };
         let header = match &options.fork {
             Some(forked) => Sealed::new_unchecked(header, forked.hash),
-            None if has_signers_rules && options.first_header.is_some() => spec.seal_header(header),
+            None if has_poa_rules && options.first_header.is_some() => spec.seal_header(header),
             None => header.seal_slow(),
         };
         genesis.slot_number = header.slot_number;
         let accounts = Arc::new(accounts);
-        Ok(Self { genesis, accounts, spec, options, header, has_signers_rules, notes: Vec::new() })
+        Ok(Self {
+            genesis,
+            accounts,
+            spec,
+            options,
+            header,
+            has_signers_rules: has_poa_rules,
+            notes: Vec::new(),
+        })
     }
 
     /// Returns this stored genesis as the current release would read its file, without the
-    /// accounts. Earlier releases did not complete the forks of a signers' chain, so block 0 and
+    /// accounts. Earlier releases did not add the implied hardforks of a PoA chain, so block 0 and
     /// the config may differ.
     pub fn as_read_today(&self) -> Result<Self, GenesisError> {
         let mut genesis = self.genesis.clone();
@@ -475,7 +489,7 @@ impl ClusterGenesis {
         self.header.hash()
     }
 
-    /// The gas limit of the blocks that the cluster builds.
+    /// Returns the gas limit of the blocks that the cluster builds.
     pub fn block_gas_limit(&self) -> u64 {
         self.options.gas_limit.unwrap_or(self.genesis.gas_limit)
     }
@@ -483,22 +497,22 @@ impl ClusterGenesis {
     /// Returns the options with the effective gas limit filled in, as a leader writes them to the
     /// log.
     pub fn agreed_options(&self) -> ClusterOptions {
-        let own = &self.options;
+        let local = &self.options;
         // There is no `..`, so that a new option must be classified as replicated or local.
         ClusterOptions {
-            block_time_ms: own.block_time_ms,
-            shards: own.shards,
-            fee_recipient: own.fee_recipient,
-            gasless: own.gasless,
-            engine: own.engine,
-            empty_block_time_ms: own.empty_block_time_ms,
-            min_priority_fee: own.min_priority_fee,
-            development: own.development,
-            tx_gas_cap: own.tx_gas_cap,
-            dialect: own.dialect,
-            code_size_limit: own.code_size_limit,
-            senders: own.senders.clone(),
-            deployers: own.deployers.clone(),
+            block_time_ms: local.block_time_ms,
+            shards: local.shards,
+            fee_recipient: local.fee_recipient,
+            gasless: local.gasless,
+            engine: local.engine,
+            empty_block_time_ms: local.empty_block_time_ms,
+            min_priority_fee: local.min_priority_fee,
+            development: local.development,
+            tx_gas_cap: local.tx_gas_cap,
+            dialect: local.dialect,
+            code_size_limit: local.code_size_limit,
+            senders: local.senders.clone(),
+            deployers: local.deployers.clone(),
             gas_limit: Some(self.block_gas_limit()),
             signers: self.has_signers_rules,
             keep_genesis_base_fee: false,
@@ -517,8 +531,9 @@ impl ClusterGenesis {
     /// the round trip.
     pub fn write_json(&self, mut out: impl Write) -> io::Result<()> {
         let mut genesis = self.genesis.clone();
-        let is_read = |ttd| ttd <= U256::from(u64::MAX) || ttd == U256::from(MAINNET_DIFFICULTY);
-        if !genesis.config.terminal_total_difficulty.is_none_or(is_read) {
+        let is_readable_by_alloy =
+            |ttd| ttd <= U256::from(u64::MAX) || ttd == U256::from(MAINNET_DIFFICULTY);
+        if !genesis.config.terminal_total_difficulty.is_none_or(is_readable_by_alloy) {
             genesis.config = portable_config(&genesis.config);
         }
         const ALLOC: &str = "\n  \"alloc\": {";
@@ -536,16 +551,16 @@ impl ClusterGenesis {
         write!(out, "\n  {after}")
     }
 
-    /// The allocation as a diff on the empty state.
+    /// Returns the genesis allocation as a diff on the empty state.
     pub fn state(&self) -> StateDiff {
         self.accounts.state(0..=u8::MAX)
     }
 }
 
-// A new hard fork may add fields to the header of block 0.
+// A new hardfork may add fields to the header of block 0.
 const _: () = Hardfork::Amsterdam.assert_newest();
 
-/// Builds the header of block 0. Fields of inactive forks are absent, not zero.
+/// Builds the header of block 0. Fields of inactive hardforks are absent, not zero.
 fn genesis_header(
     genesis: &Genesis,
     state_root: B256,
@@ -558,7 +573,7 @@ fn genesis_header(
     let cancun = spec.is_cancun_active_at_timestamp(time);
     let prague = spec.is_prague_active_at_timestamp(time);
     let amsterdam = spec.is_amsterdam_active_at_timestamp(time);
-    let is_free = options.gasless && !options.keep_genesis_base_fee;
+    let has_zero_base_fee = options.gasless && !options.keep_genesis_base_fee;
     let base_fee = genesis.base_fee_per_gas.map_or(INITIAL_BASE_FEE, |fee| fee as u64);
     Header {
         parent_hash: genesis.parent_hash.unwrap_or_default(),
@@ -575,7 +590,7 @@ fn genesis_header(
         extra_data: genesis.extra_data.clone(),
         mix_hash: genesis.mix_hash,
         nonce: genesis.nonce.into(),
-        base_fee_per_gas: london.then_some(if is_free { 0 } else { base_fee }),
+        base_fee_per_gas: london.then_some(if has_zero_base_fee { 0 } else { base_fee }),
         withdrawals_root: shanghai.then_some(EMPTY_WITHDRAWALS),
         blob_gas_used: cancun.then_some(genesis.blob_gas_used.unwrap_or(0)),
         excess_blob_gas: cancun.then_some(genesis.excess_blob_gas.unwrap_or(0)),

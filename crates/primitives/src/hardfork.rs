@@ -1,7 +1,7 @@
-//! The table of Ethereum's hard forks that this release runs.
+//! The table of Ethereum's hardforks that this release runs.
 //!
-//! Genesis files, settings, flags and RPC methods all read this table. The steps for a new hard
-//! fork are in `docs/internals/hard-forks.md`.
+//! Genesis files, settings, flags and RPC methods all read this table. The steps for a new
+//! hardfork are in `docs/internals/hard-forks.md`.
 
 mod upgrade;
 
@@ -15,7 +15,7 @@ use std::fmt;
 /// Declares [`Hardfork`] from its rows. A variant has the name of its counterpart in alloy.
 macro_rules! hardforks {
     ($($fork:ident: $kind:ident, $names:expr, [$($key:literal => $field:ident),*], $blobs:expr;)*) => {
-        /// A hard fork that this release runs. Variants are in the order of activation.
+        /// A hardfork that this release runs. Variants are in the order of activation.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         #[expect(missing_docs, reason = "the variants are Ethereum's names")]
         pub enum Hardfork {
@@ -23,7 +23,7 @@ macro_rules! hardforks {
         }
 
         impl Hardfork {
-            /// All hard forks, oldest first.
+            /// All hardforks, oldest first.
             pub const ALL: &[Self] = &[$(Self::$fork,)*];
 
             const DEFINITIONS: &[HardforkDefinition] = &[$(HardforkDefinition {
@@ -76,10 +76,10 @@ hardforks! {
     Amsterdam: Rules, ["amsterdam"], ["amsterdamTime" => amsterdam_time], Some(BlobParams::bpo2());
 }
 
-/// The kind of change that a hard fork makes.
+/// The kind of change that a hardfork makes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HardforkKind {
-    /// Changes the rules of blocks or of the EVM. Every later hard fork requires it.
+    /// Changes the rules of blocks or of the EVM. Every later hardfork requires it.
     Rules,
     /// Changes mainnet's state once (EIP-779).
     StateChange,
@@ -89,16 +89,16 @@ pub enum HardforkKind {
     BlobLimits,
 }
 
-/// A key of a genesis file's `config` that holds the height or time at which a hard fork begins.
+/// A key of a genesis file's `config` that holds the height or time at which a hardfork begins.
 #[derive(Debug)]
 pub struct ActivationKey {
-    /// The key as geth spells it.
+    /// The genesis key as geth spells it.
     pub name: &'static str,
     get: fn(&ChainConfig) -> Option<u64>,
     set: fn(&mut ChainConfig, Option<u64>),
 }
 
-/// A row of the table.
+/// A row of the hardfork table.
 struct HardforkDefinition {
     in_alloy: EthereumHardfork,
     kind: HardforkKind,
@@ -115,15 +115,15 @@ impl ActivationKey {
 }
 
 impl Hardfork {
-    /// The newest hard fork that this release runs.
+    /// The newest hardfork that this release runs.
     pub const NEWEST: Self = Self::ALL[Self::ALL.len() - 1];
-    /// The newest hard fork that mainnet has scheduled.
+    /// The newest hardfork that mainnet has scheduled.
     pub const MAINNET: Self = Self::Bpo2;
-    /// The newest hard fork of a new chain, unless a flag names another.
+    /// The newest hardfork of a new chain, unless a flag names another.
     pub const DEFAULT: Self = Self::Osaka;
 
-    /// Marks code that needs a decision for every new hard fork. In a `const` item, it fails to
-    /// compile once the table has a hard fork after `self`.
+    /// Marks code that needs a decision for every new hardfork. In a `const` item, it fails to
+    /// compile once the table has a hardfork after `self`.
     pub const fn assert_newest(self) {
         assert!(
             self as usize == Self::NEWEST as usize,
@@ -131,73 +131,77 @@ impl Hardfork {
         );
     }
 
-    /// Returns all hard forks, oldest first.
+    /// Returns all hardforks, oldest first.
     pub fn all() -> impl DoubleEndedIterator<Item = Self> + Clone {
         Self::ALL.iter().copied()
     }
 
-    /// Returns the hard forks that later ones require, oldest first.
+    /// Returns the hardforks that later ones require, oldest first.
     pub fn required() -> impl DoubleEndedIterator<Item = Self> + Clone {
-        Self::all().filter(|fork| fork.kind() == HardforkKind::Rules)
+        Self::all().filter(|hardfork| hardfork.kind() == HardforkKind::Rules)
     }
 
-    /// Returns the hard fork with this name or alias. Letter case, `-` and `_` are ignored.
+    /// Returns the hardfork with this name or alias. Letter case, `-` and `_` are ignored.
     pub fn from_name(name: &str) -> Option<Self> {
         let name = name.to_lowercase().replace(['-', '_'], "");
-        Self::all().find(|fork| fork.definition().names.contains(&name.as_str()))
+        Self::all().find(|hardfork| hardfork.definition().names.contains(&name.as_str()))
     }
 
-    /// Returns the counterpart of one of alloy's hard forks, or the newest before it if this
+    /// Returns the counterpart of one of alloy's hardforks, or the newest before it if this
     /// release does not run it.
-    pub fn at_or_before(theirs: EthereumHardfork) -> Self {
-        Self::all().rfind(|fork| EthereumHardfork::from(*fork) <= theirs).unwrap_or(Self::Frontier)
+    pub fn at_or_before(alloy_hardfork: EthereumHardfork) -> Self {
+        Self::all()
+            .rfind(|hardfork| EthereumHardfork::from(*hardfork) <= alloy_hardfork)
+            .unwrap_or(Self::Frontier)
     }
 
-    /// Returns the name in lower case, as flags and a genesis file's `blobSchedule` have it.
+    /// Returns the hardfork's name in lower case, as flags and a genesis file's `blobSchedule`
+    /// spell it.
     pub fn name(self) -> &'static str {
         self.definition().names[0]
     }
 
-    /// Returns the other names, in lower case.
+    /// Returns the hardfork's alternative names, in lower case.
     pub fn aliases(self) -> &'static [&'static str] {
         &self.definition().names[1..]
     }
 
-    /// Returns the kind of change that the hard fork makes.
+    /// Returns the kind of change that the hardfork makes.
     pub fn kind(self) -> HardforkKind {
         self.definition().kind
     }
 
-    /// Returns the keys of a genesis file that schedule the hard fork. Paris also needs
+    /// Returns the keys of a genesis file that schedule the hardfork. Paris also needs
     /// `terminalTotalDifficulty`, and the DAO fork `daoForkSupport`.
     pub fn keys(self) -> &'static [ActivationKey] {
         self.definition().keys
     }
 
-    /// Returns whether the hard fork begins at a time. Otherwise it begins at a height.
+    /// Returns whether the hardfork activates at a timestamp, rather than at a block height.
     pub fn begins_at_time(self) -> bool {
         self >= Self::Shanghai
     }
 
-    /// Returns whether a running chain can schedule the hard fork.
+    /// Returns whether a running chain can schedule the hardfork.
     pub fn is_schedulable(self) -> bool {
         !matches!(self, Self::Frontier | Self::Dao | Self::Paris)
     }
 
-    /// Returns the blob limits that the public networks have under this hard fork, if any do.
+    /// Returns the blob limits that the public networks have under this hardfork, if any do.
     pub fn blob_params(self) -> Option<BlobParams> {
         self.definition().blobs
     }
 
-    /// Returns the height or time that a config gives the hard fork. Of two keys, the last counts.
+    /// Returns the hardfork's activation height or timestamp in a config. If two of its keys are
+    /// set, the last one counts.
     pub fn start(self, config: &ChainConfig) -> Option<u64> {
         self.keys().iter().rev().find_map(|key| key.value(config))
     }
 
-    /// Sets all keys of the hard fork to a height or time, or removes them.
-    pub fn set_start(self, config: &mut ChainConfig, start: Option<u64>) {
+    /// Sets all keys of the hardfork to a height or time, or removes them.
+    pub fn set_start(self, config: &mut ChainConfig, activation: Option<u64>) {
         for key in self.keys() {
-            (key.set)(config, start);
+            (key.set)(config, activation);
         }
     }
 
@@ -207,8 +211,8 @@ impl Hardfork {
 }
 
 impl From<Hardfork> for EthereumHardfork {
-    fn from(fork: Hardfork) -> Self {
-        fork.definition().in_alloy
+    fn from(hardfork: Hardfork) -> Self {
+        hardfork.definition().in_alloy
     }
 }
 

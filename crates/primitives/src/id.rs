@@ -1,4 +1,4 @@
-//! Identifier and position types.
+//! Identifiers of members and transactions, positions in the Raft log, and monotonic time.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -40,12 +40,12 @@ impl fmt::Display for AdmissionId {
     }
 }
 
-/// Milliseconds on a node's own monotonic clock, counted from its start.
+/// A time on the local monotonic clock, in milliseconds since the node started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Tick(pub u64);
 
 impl Tick {
-    /// The tick `millis` later.
+    /// Returns the time that is `millis` milliseconds later.
     pub const fn after(self, millis: u64) -> Self {
         Self(self.0 + millis)
     }
@@ -54,11 +54,11 @@ impl Tick {
 /// A Raft log id: the term, the leader that proposed the entry, and the entry's index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub struct LogPosition {
-    /// Raft term.
+    /// The Raft term in which the entry was proposed.
     pub term: u64,
-    /// The leader of that term.
+    /// The Raft id of the leader that proposed the entry.
     pub leader: NodeId,
-    /// Log index.
+    /// The entry's index in the Raft log.
     pub index: u64,
 }
 
@@ -66,7 +66,7 @@ pub struct LogPosition {
 /// as the data it belongs to.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct AppliedPosition {
-    /// The last entry applied; `None` before the first.
+    /// The position of the last applied log entry; `None` before the first.
     pub position: Option<LogPosition>,
     /// Raft's stored membership, opaque here (the raft crate encodes and decodes it).
     pub membership: Vec<u8>,

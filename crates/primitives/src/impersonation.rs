@@ -6,7 +6,7 @@
 
 use alloy_primitives::{Address, B256, Signature, U256};
 
-/// The first bytes of `r`; the sender follows.
+/// The prefix of the `r` value of an impersonated signature. The sender's address follows it.
 const TAG: [u8; 12] = *b"impersonated";
 /// The `s` value of an impersonated signature. No valid signature has it, because it is above half
 /// of the curve's order (EIP-2). Client libraries still accept it, because it is below 2^255.

@@ -4,7 +4,8 @@
 //! leader's entries. From cluster version 5 on, every leader therefore logs a random id.
 //!
 //! Raft can also append the entries of one such leader to those of the other, whose id then stands
-//! for both. Each leadership therefore begins with a checksum of the state that blocks do not show.
+//! for both. Each leadership therefore starts with a checksum of the replicated state that block
+//! hashes do not cover.
 //!
 //! A leader does not verify the root of its own block, so it applies a block that the other members
 //! reject. Each leadership lists those rejections, because an unwind can hide the different heads.
@@ -13,19 +14,20 @@ use crate::{LogPosition, limits::LEADERSHIP_COUNT_MAX};
 use alloy_primitives::keccak256;
 use serde::{Deserialize, Serialize};
 
-/// The number of rejections that a leadership lists. Members compare the lists, so it must never
-/// change.
+/// The maximum number of wrong-root rejections that a leadership records. Members compare the
+/// lists, so it must never change.
 const WRONG_ROOT_COUNT_MAX: usize = 64;
 
-/// The entries of one leader in one term.
+/// The record of one leadership: the range of log entries that one leader wrote in one term, with
+/// checksums.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Leadership {
-    /// The term.
+    /// The Raft term of the leadership.
     pub term: u64,
-    /// The random number that the leader has logged.
+    /// The random id that the leader has written to the log.
     pub id: u64,
-    /// The index of the entry with that number.
+    /// The log index of the entry that holds the leadership's id.
     pub first_index: u64,
     /// The index of the term's last entry. It is known only if the next leader's first entry holds
     /// an id.
@@ -46,11 +48,11 @@ pub struct Leadership {
 }
 
 impl Leadership {
-    /// Returns whether two records are of one leader, and do not show that it has begun on
-    /// different states.
+    /// Returns whether two records have the same leadership id, and do not have conflicting state
+    /// checksums.
     pub fn matches(&self, other: &Self) -> bool {
         self.id == other.id
-            && self.checksum.zip(other.checksum).is_none_or(|(own, other)| own == other)
+            && self.checksum.zip(other.checksum).is_none_or(|(left, right)| left == right)
     }
 
     /// Returns the part of [`Self::wrong_roots`] up to and including `index`.
@@ -65,8 +67,8 @@ impl Leadership {
 pub struct Leaderships(Vec<Leadership>);
 
 impl Leaderships {
-    /// Records the id in the entry at `position`, which follows the entry `previous`. The first id
-    /// of a term stands.
+    /// Records the leadership id from the entry at `position`, which follows the entry `previous`.
+    /// Only the first id of a term is recorded.
     pub fn record(&mut self, previous: Option<LogPosition>, position: LogPosition, id: u64) {
         if let Some(last) = self.0.last_mut() {
             if last.term >= position.term {
@@ -89,9 +91,9 @@ impl Leaderships {
         });
     }
 
-    /// Completes the leadership that the entry at `index` has begun, if there is one. `state` is
-    /// the caller's checksum of its replicated state.
-    pub fn record_state(&mut self, index: u64, state: u64) {
+    /// Sets the checksum of the leadership that started with the entry at `index`, if there is one.
+    /// `state_checksum` is the caller's checksum of its replicated state.
+    pub fn record_state(&mut self, index: u64, state_checksum: u64) {
         if let [.., previous, last] = self.0.as_mut_slice()
             && last.first_index == index
         {
@@ -99,19 +101,20 @@ impl Leaderships {
             let wrong_roots: Vec<u8> =
                 previous.wrong_roots.iter().flat_map(|it| it.to_be_bytes()).collect();
             let earlier = combine(previous.checksum, settings, &wrong_roots);
-            last.checksum = Some(combine(Some(earlier), state, &[]));
+            last.checksum = Some(combine(Some(earlier), state_checksum, &[]));
         }
     }
 
-    /// Adds the encoded settings entry at `index` to the most recent leadership.
+    /// Adds the encoded settings entry at `index` to the settings checksum of the most recent
+    /// leadership.
     pub fn record_settings(&mut self, index: u64, entry: &[u8]) {
         if let Some(last) = self.0.last_mut() {
             last.settings_checksum = Some(combine(last.settings_checksum, index, entry));
         }
     }
 
-    /// Adds the rejection of the block at `index` for its state root to the most recent leadership.
-    /// Returns whether the table has changed.
+    /// Records in the most recent leadership that the block at log index `index` was rejected for
+    /// its state root. Returns whether the table has changed.
     pub fn record_wrong_root(&mut self, index: u64) -> bool {
         match self.0.last_mut() {
             Some(last) if last.wrong_roots.len() < WRONG_ROOT_COUNT_MAX => {
@@ -134,10 +137,11 @@ impl Leaderships {
 
     /// Returns the leadership of a term, if it is recorded.
     pub fn of_term(&self, term: u64) -> Option<&Leadership> {
-        self.0.binary_search_by_key(&term, |it| it.term).ok().map(|at| &self.0[at])
+        self.0.binary_search_by_key(&term, |it| it.term).ok().map(|position| &self.0[position])
     }
 
-    /// Returns whether the table is full, and begins after `term`.
+    /// Returns whether the record of `term` may have been evicted: the table is full, and starts
+    /// with a later term.
     pub fn may_have_evicted(&self, term: u64) -> bool {
         self.0.len() >= LEADERSHIP_COUNT_MAX && self.0[0].term > term
     }
@@ -152,7 +156,7 @@ impl Leaderships {
 fn combine(checksum: Option<u64>, number: u64, bytes: &[u8]) -> u64 {
     let checksum = checksum.unwrap_or_default().to_be_bytes();
     let hash = keccak256([&checksum[..], &number.to_be_bytes(), bytes].concat());
-    u64::from_be_bytes(std::array::from_fn(|at| hash[at]))
+    u64::from_be_bytes(std::array::from_fn(|position| hash[position]))
 }
 
 #[cfg(test)]

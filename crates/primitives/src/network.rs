@@ -4,7 +4,7 @@ use crate::{Hardfork, HardforkKind};
 use alloy_genesis::ChainConfig;
 use alloy_primitives::U256;
 
-/// The activation point of the second fork of a transition network.
+/// The activation point of the second hardfork of a transition network.
 #[derive(Clone, Copy, Debug)]
 enum TransitionStart {
     Block(u64),
@@ -12,13 +12,13 @@ enum TransitionStart {
     TotalDifficulty(U256),
 }
 
-/// No network has this name.
+/// The error for a network name that Ethereum's public test fixtures do not define.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("unknown network {0}")]
 pub struct UnknownNetwork(String);
 
-/// Returns the chain configuration for a network name. The name is either a fork that is active
-/// from genesis (`Cancun`), or a transition between two forks (`CancunToPragueAtTime15k`,
+/// Returns the chain configuration for a network name. The name is either a hardfork that is active
+/// from genesis (`Cancun`), or a transition between two hardforks (`CancunToPragueAtTime15k`,
 /// `BerlinToLondonAt5`, `ArrowGlacierToParisAtDiffC0000`).
 ///
 /// # Errors
@@ -32,60 +32,63 @@ fn config_by_name(name: &str, chain_id: u64) -> Option<ChainConfig> {
         Some((from, rest)) => (from, Some(transition(rest)?)),
         None => (name, None),
     };
-    let mut chain = ChainConfig { chain_id, ..ChainConfig::default() };
+    let mut config = ChainConfig { chain_id, ..ChainConfig::default() };
     let from = Hardfork::from_name(from)?;
-    for fork in leading_to(from) {
-        activate(&mut chain, fork, TransitionStart::Block(0));
+    for hardfork in leading_to(from) {
+        activate(&mut config, hardfork, TransitionStart::Block(0));
     }
-    if let Some((to, start)) = to {
-        for fork in leading_to(Hardfork::from_name(to)?).filter(|fork| *fork > from) {
-            activate(&mut chain, fork, start);
+    if let Some((to, activation)) = to {
+        for hardfork in leading_to(Hardfork::from_name(to)?).filter(|hardfork| *hardfork > from) {
+            activate(&mut config, hardfork, activation);
         }
     }
-    Some(chain)
+    Some(config)
 }
 
-/// Returns `last` and the earlier forks that the public tests activate with it.
+/// Returns `last` and the earlier hardforks that the public tests activate with it.
 fn leading_to(last: Hardfork) -> impl Iterator<Item = Hardfork> {
-    let is_included = move |fork: &Hardfork| match fork.kind() {
+    let is_included = move |hardfork: &Hardfork| match hardfork.kind() {
         HardforkKind::Rules | HardforkKind::DifficultyBomb => true,
-        HardforkKind::StateChange => *fork == last,
-        // A later fork of another kind includes only the limits that a public network has had.
-        HardforkKind::BlobLimits => last.kind() == fork.kind() || fork.blob_params().is_some(),
+        HardforkKind::StateChange => *hardfork == last,
+        // A later hardfork of another kind includes only the limits that a public network has had.
+        HardforkKind::BlobLimits => {
+            last.kind() == hardfork.kind() || hardfork.blob_params().is_some()
+        }
     };
-    Hardfork::all().take_while(move |fork| *fork <= last).filter(is_included)
+    Hardfork::all().take_while(move |hardfork| *hardfork <= last).filter(is_included)
 }
 
 fn transition(text: &str) -> Option<(&str, TransitionStart)> {
-    let (to, at) = text.split_once("At")?;
-    let start = if let Some(time) = at.strip_prefix("Time").and_then(|t| t.strip_suffix('k')) {
-        TransitionStart::Time(time.parse::<u64>().ok()?.checked_mul(1000)?)
-    } else if let Some(difficulty) = at.strip_prefix("Diff") {
-        TransitionStart::TotalDifficulty(U256::from_str_radix(difficulty, 16).ok()?)
-    } else {
-        TransitionStart::Block(at.parse().ok()?)
-    };
-    Some((to, start))
+    let (to, suffix) = text.split_once("At")?;
+    let activation =
+        if let Some(time) = suffix.strip_prefix("Time").and_then(|t| t.strip_suffix('k')) {
+            TransitionStart::Time(time.parse::<u64>().ok()?.checked_mul(1000)?)
+        } else if let Some(difficulty) = suffix.strip_prefix("Diff") {
+            TransitionStart::TotalDifficulty(U256::from_str_radix(difficulty, 16).ok()?)
+        } else {
+            TransitionStart::Block(suffix.parse().ok()?)
+        };
+    Some((to, activation))
 }
 
-fn activate(chain: &mut ChainConfig, fork: Hardfork, start: TransitionStart) {
-    if fork == Hardfork::Paris {
-        chain.terminal_total_difficulty = Some(match start {
+fn activate(config: &mut ChainConfig, hardfork: Hardfork, activation: TransitionStart) {
+    if hardfork == Hardfork::Paris {
+        config.terminal_total_difficulty = Some(match activation {
             TransitionStart::TotalDifficulty(difficulty) => difficulty,
             TransitionStart::Block(_) | TransitionStart::Time(_) => U256::ZERO,
         });
         return;
     }
-    let point = match start {
+    let point = match activation {
         TransitionStart::Block(block) => Some(block),
-        TransitionStart::Time(time) => fork.begins_at_time().then_some(time),
+        TransitionStart::Time(time) => hardfork.begins_at_time().then_some(time),
         TransitionStart::TotalDifficulty(_) => None,
     };
-    fork.set_start(chain, point);
-    match fork {
-        Hardfork::Dao => chain.dao_fork_support = true,
+    hardfork.set_start(config, point);
+    match hardfork {
+        Hardfork::Dao => config.dao_fork_support = true,
         // A config that omits Petersburg activates it together with Constantinople.
-        Hardfork::Constantinople => chain.petersburg_block = Some(u64::MAX),
+        Hardfork::Constantinople => config.petersburg_block = Some(u64::MAX),
         _ => {}
     }
 }
@@ -123,28 +126,28 @@ mod tests {
         ];
         for (level, (name, _)) in order.iter().enumerate() {
             let spec = spec(name);
-            for (rank, (_, fork)) in order.iter().enumerate() {
-                let condition = spec.ethereum_fork_activation(*fork);
+            for (rank, (_, hardfork)) in order.iter().enumerate() {
+                let condition = spec.ethereum_fork_activation(*hardfork);
                 let active = condition.active_at_block(0) || condition.active_at_timestamp(0);
-                assert_eq!(active, rank <= level, "{fork} in {name}");
+                assert_eq!(active, rank <= level, "{hardfork} in {name}");
             }
         }
     }
 
     #[test]
     fn fixture_transition_network_activates_its_hardfork_at_the_point_given_in_its_name() {
-        let at = |name: &str, fork| spec(name).ethereum_fork_activation(fork);
+        let activation = |name: &str, hardfork| spec(name).ethereum_fork_activation(hardfork);
         let block = ForkCondition::Block;
-        assert_eq!(at("FrontierToHomesteadAt5", Fork::Homestead), block(5));
-        assert_eq!(at("HomesteadToDaoAt5", Fork::Dao), block(5));
-        assert_eq!(at("ByzantiumToConstantinopleAt5", Fork::Constantinople), block(5));
-        assert_eq!(at("ByzantiumToConstantinopleAt5", Fork::Petersburg), block(u64::MAX));
-        assert_eq!(at("ByzantiumToConstantinopleFixAt5", Fork::Petersburg), block(5));
+        assert_eq!(activation("FrontierToHomesteadAt5", Fork::Homestead), block(5));
+        assert_eq!(activation("HomesteadToDaoAt5", Fork::Dao), block(5));
+        assert_eq!(activation("ByzantiumToConstantinopleAt5", Fork::Constantinople), block(5));
+        assert_eq!(activation("ByzantiumToConstantinopleAt5", Fork::Petersburg), block(u64::MAX));
+        assert_eq!(activation("ByzantiumToConstantinopleFixAt5", Fork::Petersburg), block(5));
         let time = ForkCondition::Timestamp(15_000);
-        assert_eq!(at("ParisToShanghaiAtTime15k", Fork::Shanghai), time);
-        assert_eq!(at("BPO2ToBPO3AtTime15k", Fork::Bpo3), time);
-        assert_eq!(at("BPO2ToAmsterdamAtTime15k", Fork::Amsterdam), time);
-        assert_eq!(at("BPO2ToAmsterdamAtTime15k", Fork::Bpo3), ForkCondition::Never);
+        assert_eq!(activation("ParisToShanghaiAtTime15k", Fork::Shanghai), time);
+        assert_eq!(activation("BPO2ToBPO3AtTime15k", Fork::Bpo3), time);
+        assert_eq!(activation("BPO2ToAmsterdamAtTime15k", Fork::Amsterdam), time);
+        assert_eq!(activation("BPO2ToAmsterdamAtTime15k", Fork::Bpo3), ForkCondition::Never);
         let merge = network("ArrowGlacierToParisAtDiffC0000", 1).unwrap();
         assert_eq!(merge.terminal_total_difficulty, Some(U256::from(0xC0000)));
     }

@@ -11,7 +11,8 @@ use alloy_primitives::{Address, B256, Bytes};
 use alloy_rlp::{RlpDecodable, RlpEncodable};
 use std::sync::Arc;
 
-/// A complete block received from outside the cluster. Its transactions need not be in the pool.
+/// The log entry of an executed block that came from outside the cluster. Its transactions need not
+/// be in the pool.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PayloadEntry {
     /// The complete header, including the state root.
@@ -33,9 +34,9 @@ pub struct PayloadEntry {
 /// A forkchoice update. It takes effect only if the head is still the one that its proposer saw.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, RlpEncodable, RlpDecodable)]
 pub struct ForkchoiceEntry {
-    /// Hash of the head that this entry changes or confirms.
+    /// The hash of the head that the proposer saw, which this entry changes or confirms.
     pub from: B256,
-    /// Height of the new head: `from` itself, or an ancestor to unwind to.
+    /// The height of the new head, which is either the current head or an ancestor to unwind to.
     pub number: u64,
     /// Hash of the new head.
     pub hash: B256,
@@ -51,11 +52,11 @@ pub struct ForkchoiceEntry {
 pub struct NamedPayload {
     /// Hash of the block.
     pub hash: B256,
-    /// Hash of the block before it.
+    /// The hash of the parent block.
     pub parent: B256,
     /// Height of the block.
     pub number: u64,
-    /// The whole block, RLP.
+    /// The RLP encoding of the whole block.
     pub block: Bytes,
     /// The block access list, RLP (EIP-7928); `None` before Amsterdam.
     pub access_list: Option<Bytes>,
@@ -65,17 +66,18 @@ pub struct NamedPayload {
 /// only if the head is the one that its proposer saw, or one on the path to the new head.
 #[derive(Clone, Debug, PartialEq)]
 pub struct NewHeadEntry {
-    /// Hash of the head that this entry changes or confirms.
+    /// The hash of the head that the proposer saw, which this entry changes or confirms.
     pub from: B256,
     /// Height of the common ancestor, the last block that is kept.
     pub number: u64,
     /// Hash of the common ancestor.
     pub ancestor: B256,
-    /// The blocks that follow it, oldest first.
+    /// The blocks that follow the common ancestor, oldest first.
     pub payloads: Vec<Arc<PayloadEntry>>,
     /// The new safe and finalized blocks.
     pub finality: Finality,
-    /// A payload that the consensus client will request. Any member can build it.
+    /// The request to build a payload that the consensus client will fetch later. Any member can
+    /// build it.
     pub build: Option<PayloadBuild>,
 }
 
@@ -83,16 +85,16 @@ pub struct NewHeadEntry {
 /// none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, RlpEncodable, RlpDecodable)]
 pub struct Finality {
-    /// The safe block, which is not expected to be reorganised.
+    /// The hash of the safe block, which is not expected to be reorganised.
     pub safe: B256,
-    /// The finalized block, which is never reorganised.
+    /// The hash of the finalized block, which is never reorganised.
     pub finalized: B256,
 }
 
 /// A consensus client's request to build a payload on a given parent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PayloadBuild {
-    /// Hash of the parent.
+    /// The hash of the block to build on.
     pub parent: B256,
     /// The payload attributes.
     pub request: PayloadRequest,
@@ -101,11 +103,11 @@ pub struct PayloadBuild {
 /// The payload attributes that a consensus client chooses for a block.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PayloadRequest {
-    /// Unix time in seconds, above the parent's.
+    /// The block's timestamp in Unix seconds, which is greater than the parent's.
     pub timestamp: u64,
-    /// PREVRANDAO.
+    /// The block's PREVRANDAO value.
     pub prev_randao: B256,
-    /// Receives the priority fees.
+    /// The account that receives the priority fees.
     pub fee_recipient: Address,
     /// The withdrawals (EIP-4895); `None` before Shanghai.
     pub withdrawals: Option<Vec<Withdrawal>>,
@@ -171,19 +173,19 @@ impl From<&PayloadEntry> for WirePayload {
 impl TryFrom<WirePayload> for PayloadEntry {
     type Error = EntryError;
 
-    fn try_from(wire: WirePayload) -> Result<Self, EntryError> {
+    fn try_from(rlp: WirePayload) -> Result<Self, EntryError> {
         Ok(Self {
-            header: wire.header,
-            transactions: wire
+            header: rlp.header,
+            transactions: rlp
                 .transactions
                 .into_iter()
                 .map(decode_transaction)
                 .collect::<Result<_, _>>()?,
-            withdrawals: at_most_one(wire.withdrawals)?,
-            receipts: wire.receipts.into_iter().map(Receipt::try_from).collect::<Result<_, _>>()?,
-            diff: wire.diff,
-            access_list: wire.access_list,
-            ommers: wire.ommers.unwrap_or_default(),
+            withdrawals: at_most_one(rlp.withdrawals)?,
+            receipts: rlp.receipts.into_iter().map(Receipt::try_from).collect::<Result<_, _>>()?,
+            diff: rlp.diff,
+            access_list: rlp.access_list,
+            ommers: rlp.ommers.unwrap_or_default(),
         })
     }
 }
@@ -204,31 +206,31 @@ impl From<&NewHeadEntry> for WireNewHead {
 impl TryFrom<WireNewHead> for NewHeadEntry {
     type Error = EntryError;
 
-    fn try_from(wire: WireNewHead) -> Result<Self, EntryError> {
-        let payloads = wire.payloads.into_iter().map(PayloadEntry::try_from);
+    fn try_from(rlp: WireNewHead) -> Result<Self, EntryError> {
+        let payloads = rlp.payloads.into_iter().map(PayloadEntry::try_from);
         Ok(Self {
-            from: wire.from,
-            number: wire.number,
-            ancestor: wire.ancestor,
+            from: rlp.from,
+            number: rlp.number,
+            ancestor: rlp.ancestor,
             payloads: payloads.map(|payload| payload.map(Arc::new)).collect::<Result<_, _>>()?,
-            finality: wire.finality,
-            build: at_most_one(wire.build)?.map(PayloadBuild::try_from).transpose()?,
+            finality: rlp.finality,
+            build: at_most_one(rlp.build)?.map(PayloadBuild::try_from).transpose()?,
         })
     }
 }
 
 impl From<&PayloadBuild> for WireBuild {
     fn from(build: &PayloadBuild) -> Self {
-        let request = &build.request;
+        let attributes = &build.request;
         Self {
             parent: build.parent,
-            timestamp: request.timestamp,
-            prev_randao: request.prev_randao,
-            fee_recipient: request.fee_recipient,
-            withdrawals: request.withdrawals.iter().cloned().collect(),
-            parent_beacon_block_root: request.parent_beacon_block_root.into_iter().collect(),
-            slot_number: request.slot_number.into_iter().collect(),
-            target_gas_limit: request.target_gas_limit.into_iter().collect(),
+            timestamp: attributes.timestamp,
+            prev_randao: attributes.prev_randao,
+            fee_recipient: attributes.fee_recipient,
+            withdrawals: attributes.withdrawals.iter().cloned().collect(),
+            parent_beacon_block_root: attributes.parent_beacon_block_root.into_iter().collect(),
+            slot_number: attributes.slot_number.into_iter().collect(),
+            target_gas_limit: attributes.target_gas_limit.into_iter().collect(),
         }
     }
 }
@@ -236,17 +238,17 @@ impl From<&PayloadBuild> for WireBuild {
 impl TryFrom<WireBuild> for PayloadBuild {
     type Error = EntryError;
 
-    fn try_from(wire: WireBuild) -> Result<Self, EntryError> {
-        let request = PayloadRequest {
-            timestamp: wire.timestamp,
-            prev_randao: wire.prev_randao,
-            fee_recipient: wire.fee_recipient,
-            withdrawals: at_most_one(wire.withdrawals)?,
-            parent_beacon_block_root: at_most_one(wire.parent_beacon_block_root)?,
-            slot_number: at_most_one(wire.slot_number)?,
-            target_gas_limit: at_most_one(wire.target_gas_limit)?,
+    fn try_from(rlp: WireBuild) -> Result<Self, EntryError> {
+        let attributes = PayloadRequest {
+            timestamp: rlp.timestamp,
+            prev_randao: rlp.prev_randao,
+            fee_recipient: rlp.fee_recipient,
+            withdrawals: at_most_one(rlp.withdrawals)?,
+            parent_beacon_block_root: at_most_one(rlp.parent_beacon_block_root)?,
+            slot_number: at_most_one(rlp.slot_number)?,
+            target_gas_limit: at_most_one(rlp.target_gas_limit)?,
         };
-        Ok(Self { parent: wire.parent, request })
+        Ok(Self { parent: rlp.parent, request: attributes })
     }
 }
 

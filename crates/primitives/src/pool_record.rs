@@ -6,24 +6,25 @@ use crate::{
 };
 use alloy_rlp::{Decodable, RlpDecodable, RlpEncodable};
 
-/// A transaction of the replicated pool.
+/// The stored record of a transaction in the replicated pool.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PoolRecord {
     /// The transaction's admission sequence number.
     pub id: AdmissionId,
-    /// Index of the `Admit` entry that brought it.
+    /// The log index of the `Admit` entry that admitted the transaction.
     pub admitted_at: u64,
-    /// Index of the `Admit` entry whose transaction replaced it, if one did. It is kept for blocks
-    /// that were cut before the replacement was applied, and never offered to a new one.
+    /// The log index of the `Admit` entry that replaced the transaction, if one did. A replaced
+    /// transaction is retained for blocks that were built before the replacement was applied, and
+    /// is never offered to a new block.
     pub replaced_at: Option<u64>,
-    /// The transaction.
+    /// The pooled transaction, with its sender.
     pub transaction: Transaction,
     /// The ordering position that a replacement inherited, from cluster version 2 on. If `None`,
     /// the position is `id`.
     pub place: Option<AdmissionId>,
 }
 
-/// A change of the stored pool by an applied entry.
+/// A change that an applied log entry makes to the stored transaction pool.
 #[derive(Clone, Debug, PartialEq)]
 pub enum PoolChange {
     /// Inserts or updates a record.
@@ -54,19 +55,19 @@ impl PoolRecord {
             admitted_at: self.admitted_at,
             replaced_at: self.replaced_at.unwrap_or(0),
             transaction: WireTransaction::from(&self.transaction),
-            place: self.place.map(|place| place.0 + 1),
+            place: self.place.map(|position| position.0 + 1),
         })
     }
 
     /// Decodes the output of [`Self::encode`].
     pub fn decode(mut bytes: &[u8]) -> Result<Self, EntryError> {
-        let wire = WireRecord::decode(&mut bytes)?;
+        let rlp = WireRecord::decode(&mut bytes)?;
         Ok(Self {
-            id: wire.id,
-            admitted_at: wire.admitted_at,
-            replaced_at: (wire.replaced_at != 0).then_some(wire.replaced_at),
-            transaction: decode_transaction(wire.transaction)?,
-            place: wire.place.and_then(|place| place.checked_sub(1)).map(AdmissionId),
+            id: rlp.id,
+            admitted_at: rlp.admitted_at,
+            replaced_at: (rlp.replaced_at != 0).then_some(rlp.replaced_at),
+            transaction: decode_transaction(rlp.transaction)?,
+            place: rlp.place.and_then(|position| position.checked_sub(1)).map(AdmissionId),
         })
     }
 }

@@ -8,18 +8,18 @@ use alloy_primitives::{B256, Bytes, U256};
 pub struct AccountProof {
     /// The account; `None` if the proof shows its absence.
     pub account: Option<Account>,
-    /// Root of the account's storage; that of the empty trie where there is none.
+    /// The account's storage root; the empty trie's root if it has no storage.
     pub storage_root: B256,
     /// RLP of the nodes from the state root to the account, or to the end of its path.
     pub nodes: Vec<Bytes>,
-    /// One for each requested slot, in that order.
+    /// One proof for each requested slot, in the order of the request.
     pub slots: Vec<SlotProof>,
 }
 
 /// The value of one slot with the trie nodes that prove it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlotProof {
-    /// The slot's number, not hashed.
+    /// The storage key, not hashed.
     pub slot: U256,
     /// The slot's value; zero if the proof shows its absence.
     pub value: U256,

@@ -1,7 +1,7 @@
-//! The rules in which chains differ apart from their forks.
+//! The rules in which chains differ, other than their hardforks.
 //!
-//! [`ChainRules::of`] derives them from a chain's options. Other code asks which rule holds, and
-//! never which program the chain imitates.
+//! [`ChainRules::of`] derives them from a chain's options. Other code tests individual rules, and
+//! never which client the chain imitates.
 
 use crate::{
     ClusterOptions,
@@ -15,41 +15,46 @@ use serde::{Deserialize, Serialize};
 /// change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ChainRules {
-    /// Contracts may send transactions despite EIP-3607, and impersonated accounts need no
+    /// Whether contracts may send transactions despite EIP-3607, and impersonated accounts need no
     /// signature.
     pub any_sender: bool,
-    /// A transaction may use the whole block gas limit; the cap of EIP-7825 does not apply.
+    /// Whether a transaction may use the whole block gas limit, so that the cap of EIP-7825 does
+    /// not apply.
     pub any_gas_limit: bool,
-    /// The largest raw transaction without blobs, in bytes.
+    /// The maximum size of a raw transaction without blobs, in bytes.
     pub tx_size_max: usize,
     /// The order in which transactions are selected for a block.
     pub tx_order: TxOrder,
-    /// A replacement must raise each fee by a percentage. Otherwise any higher fee cap is enough.
+    /// Whether a replacement transaction must raise each fee by a percentage. Otherwise any higher
+    /// fee cap is enough.
     pub requires_price_bump: bool,
-    /// A blob transaction of an impersonated sender is admitted without its blobs.
+    /// Whether a blob transaction from an impersonated sender is admitted without its blobs.
     pub allows_impersonation_without_blobs: bool,
-    /// The KZG trusted setup is loaded in advance. Otherwise the first blob loads it, which suits
-    /// short-lived nodes.
+    /// Whether the KZG trusted setup is loaded in advance. Otherwise the first blob loads it, which
+    /// suits short-lived nodes.
     pub preloads_trusted_setup: bool,
-    /// The leader builds empty blocks while they bring a waiting transaction closer to inclusion.
+    /// Whether the leader builds empty blocks while they bring a waiting transaction closer to
+    /// inclusion.
     pub mines_for_waiting: bool,
-    /// The second block has the base fee of the first, and a base fee of zero stays zero.
+    /// Whether the second block has the base fee of the first, and a base fee of zero stays zero.
     pub holds_initial_base_fee: bool,
-    /// Touched empty accounts stay in the state, contrary to EIP-161.
+    /// Whether touched empty accounts stay in the state, contrary to EIP-161.
     pub keeps_empty_accounts: bool,
-    /// A contract may be created at an address that has storage, contrary to EIP-7610.
+    /// Whether a contract may be created at an address that has storage, contrary to EIP-7610.
     pub allows_creation_over_storage: bool,
-    /// A block may be older than its parent, because a test may set the clock back.
+    /// Whether a block's timestamp may be lower than its parent's, because a test may set the clock
+    /// back.
     pub allows_past_timestamps: bool,
-    /// The clock follows the head: back after a rollback, and forward when a fixed timestamp
-    /// interval is removed.
+    /// Whether the chain's clock follows the head's timestamp: back after a rollback, and forward
+    /// when a fixed timestamp interval is removed.
     pub clock_follows_head: bool,
-    /// Reverting to a snapshot restores the block gas limit too.
+    /// Whether reverting to a snapshot also restores the block gas limit.
     pub revert_restores_gas_limit: bool,
-    /// The cluster's blocks on a signers' chain follow post-merge rules. Chains of earlier releases
-    /// pay proof-of-work rewards instead.
+    /// Whether the blocks that the cluster builds on a proof-of-authority chain follow post-merge
+    /// rules. Chains of earlier releases pay proof-of-work rewards instead.
     pub merges_signers_chain: bool,
-    /// If set, `safe` is this many blocks behind the head, and `finalized` twice as many.
+    /// The number of blocks by which the `safe` tag trails the head, if set. `finalized` trails by
+    /// twice as many.
     pub safe_depth: Option<u64>,
 }
 
@@ -57,9 +62,9 @@ pub struct ChainRules {
 /// between the two orders of a variant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TxOrder {
-    /// By time of admission, or by effective tip.
+    /// Orders transactions by admission time, or by effective tip.
     AgeOrTip,
-    /// By the time at which they became executable, or by fee cap.
+    /// Orders transactions by the time at which they became executable, or by fee cap.
     ReadinessOrFeeCap,
 }
 
@@ -123,10 +128,10 @@ impl Default for ChainRules {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Dialect {
-    /// geth's behaviour.
+    /// The chain behaves like geth.
     #[default]
     Geth,
-    /// anvil's behaviour.
+    /// The chain behaves like anvil with these options.
     Anvil(AnvilOptions),
 }
 
@@ -134,11 +139,11 @@ pub enum Dialect {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct AnvilOptions {
-    /// Blocks between `latest` and `safe`, and between `safe` and `finalized`.
+    /// The number of blocks between `latest` and `safe`, and between `safe` and `finalized`.
     pub slots_in_an_epoch: u64,
-    /// The suggested price before London, wei a gas.
+    /// The suggested gas price before London, in wei per gas.
     pub gas_price: u64,
-    /// Whether the suggested price includes a tip.
+    /// Whether the suggested gas price includes a tip.
     pub price_has_tip: bool,
 }
 
@@ -149,7 +154,7 @@ impl Default for AnvilOptions {
 }
 
 impl Dialect {
-    /// Returns whether a genesis file leaves this dialect out.
+    /// Returns whether this is the default dialect, which is omitted when serialized.
     pub(crate) fn is_default(&self) -> bool {
         *self == Self::default()
     }

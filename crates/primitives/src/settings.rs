@@ -1,9 +1,9 @@
 //! Replicated cluster settings: the genesis file's options, plus later changes made through the
 //! Raft log.
 //!
-//! A `Settings` entry either records the genesis options of the leader that wrote the first such
+//! A settings entry either records the genesis options of the leader that wrote the first such
 //! entry, so that members with different files agree, or changes some values from a given block on.
-//! Forks have their own activation time or height.
+//! Hardforks have their own activation time or height.
 //!
 //! **Invariant**: whether an entry takes effect depends only on the entry and the chain, never on
 //! the release that applies it. The leader has validated the rest against the settings that the
@@ -22,7 +22,7 @@ use alloy_consensus::Header;
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, sync::Arc};
 
-/// The content of a `Settings` entry of the log.
+/// A Raft log entry that changes the replicated settings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct SettingsEntry {
@@ -33,14 +33,15 @@ pub struct SettingsEntry {
     pub content: SettingsContent,
 }
 
-/// The kinds of settings entries.
+/// The content of a settings entry: genesis options, an operator's change, a cluster version or a
+/// block source.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum SettingsContent {
     /// The options of a leader's genesis file, including the gas limit. They are the defaults for
     /// values that were never set.
     Genesis(ClusterOptions),
-    /// Values that an operator set.
+    /// A change of settings that an operator requested.
     Change(SettingsChange),
     /// A cluster version that every member's binary supports.
     Version(ClusterVersion),
@@ -52,7 +53,7 @@ pub enum SettingsContent {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct SettingsRecord {
-    /// Index of the last entry; 0 where there was none.
+    /// The log index of the last settings entry that took effect; 0 if there was none.
     pub index: u64,
     /// The genesis options that the first entry recorded.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -65,23 +66,23 @@ pub struct SettingsRecord {
     /// Whether the cluster follows another chain or has taken one over.
     #[serde(default, skip_serializing_if = "BlockSource::is_unrecorded")]
     pub source: BlockSource,
-    /// The height of the last block that a followed BlockRaFT chain has taken over. Later blocks
-    /// have the rules of the merge.
+    /// The height at which a followed BlockRaFT chain had itself taken over another chain. Later
+    /// blocks follow post-merge rules.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub adopted_take_over: Option<u64>,
-    /// The variants and added transitions of a signers' chain.
+    /// The recorded client variants and added transitions of a proof-of-authority chain.
     #[serde(default, skip_serializing_if = "ForeignRules::is_empty")]
     pub foreign: ForeignRules,
     /// The agreed allowlists. Neither `genesis` nor `changes` repeats them.
     #[serde(default, skip_serializing_if = "Allowlists::is_open")]
     pub allowlists: Allowlists,
-    /// The leaders that the log has had. They are no setting, but are stored and transferred with
-    /// the settings.
+    /// The table of recent leaderships. It is not a setting, but is stored and transferred with the
+    /// settings.
     #[serde(default, skip_serializing_if = "Leaderships::is_empty")]
     pub leaderships: Leaderships,
 }
 
-/// The settings in force, with the rules that follow from them.
+/// The replicated settings in force, with the chain specification derived from them.
 #[derive(Clone, Debug)]
 pub struct Settings {
     record: SettingsRecord,
@@ -97,13 +98,13 @@ pub enum SettingsError {
     /// The change sets no value.
     #[error("nothing to set: specify at least one setting to change")]
     Nothing,
-    /// Another settings entry was applied first.
+    /// The change is outdated, because another settings entry was applied first.
     #[error("the settings have been changed meanwhile: look at them and ask again")]
     Outdated,
     /// The chain was taken over, which is final.
     #[error("the chain was taken over after block {number}")]
     TakenOver {
-        /// The last foreign block.
+        /// The number of the last block before the take-over.
         number: u64,
     },
     /// A take-over names a block that is not the head.
@@ -119,45 +120,45 @@ pub enum SettingsError {
         /// The earliest block that may be requested.
         next: u64,
     },
-    /// The chain has passed the fork's old or new activation point.
+    /// The chain has passed the hardfork's old or new activation point.
     #[error(
         "`{key}` cannot be changed: {at} is not after the last block, which is at {head}; an active fork cannot be \
          rescheduled, and a new fork must activate in the future"
     )]
     ForkBegun {
-        /// The fork.
+        /// The hardfork's genesis key.
         key: String,
-        /// The fork's activation time or height.
+        /// The hardfork's activation time or height.
         at: u64,
         /// The head block's time or height.
         head: u64,
     },
-    /// The key does not name a fork that can be scheduled.
+    /// The key does not name a hardfork that can be scheduled.
     #[error("unknown fork activation key `{key}`; valid keys are {}", chain_spec::fork_keys().collect::<Vec<_>>().join(", "))]
     UnknownFork {
-        /// The requested key.
+        /// The unknown genesis key.
         key: String,
     },
     /// A value is out of range.
     #[error("`{key}` must be {expected}, got {got}")]
     Range {
-        /// The setting.
+        /// The name of the setting.
         key: &'static str,
-        /// The value found.
+        /// The requested value.
         got: u64,
         /// The allowed range.
         expected: &'static str,
     },
-    /// The fork has no blob parameters of its own.
+    /// The hardfork has no blob parameters of its own.
     #[error("fork `{fork}` has no blob parameters; they can be set only for {}", chain_spec::blob_forks().collect::<Vec<_>>().join(", "))]
     NoBlobFork {
-        /// The requested fork.
+        /// The name of the requested hardfork.
         fork: String,
     },
-    /// A blob-parameter-only fork has no entry in the blob schedule.
+    /// A blob-parameter-only hardfork has no entry in the blob schedule.
     #[error("fork `{fork}` requires an entry in the blob schedule")]
     NoBlobLimits {
-        /// The fork.
+        /// The name of the hardfork that lacks blob limits.
         fork: String,
     },
     /// Too many changes are pending.
@@ -166,12 +167,12 @@ pub enum SettingsError {
         /// The number of pending changes.
         got: usize,
     },
-    /// A change does not fit its allowlist.
+    /// An allowlist change is invalid for the current allowlist.
     #[error("{error}")]
     Allowlist {
-        /// `senders` or `deployers`.
+        /// The name of the allowlist: `senders` or `deployers`.
         list: &'static str,
-        /// The reason.
+        /// The reason why the allowlist change is invalid.
         error: AllowlistError,
     },
     /// An allowlist cannot be changed before the log has the genesis options.
@@ -180,56 +181,58 @@ pub enum SettingsError {
     /// The change has a `from_block`, but one of its settings cannot be scheduled.
     #[error("allowlists and `--hardfork` apply from the next block: omit `--from-block`")]
     NotSchedulable,
-    /// The cluster follows another chain, which decides on forks.
+    /// The cluster follows another chain, whose hardfork schedule applies.
     #[error(
         "this cluster follows another chain, whose forks apply: run `blockraft take-over` first"
     )]
     Following,
-    /// Free gas cannot begin once there is a base fee, and cannot end.
+    /// Free gas cannot be enabled once the chain has a base fee, and cannot be disabled.
     #[error("`--free-gas` can be set only while the chain has no base fee, and cannot be undone")]
     FreeGas,
-    /// The fork schedule is inconsistent.
+    /// The hardfork schedule is inconsistent.
     #[error(transparent)]
     Forks(#[from] GenesisError),
 }
 
 impl Settings {
-    /// The settings of a chain with this genesis after these entries.
+    /// Builds the settings of a chain from its genesis and its stored settings record.
     pub fn new(genesis: &ClusterGenesis, record: SettingsRecord) -> Result<Self, GenesisError> {
         Self::build(Arc::new(genesis.spec.clone()), genesis.agreed_options(), record)
     }
 
     fn build(
         genesis_spec: Arc<ChainSpec>,
-        own: ClusterOptions,
+        local_options: ClusterOptions,
         record: SettingsRecord,
     ) -> Result<Self, GenesisError> {
-        let forks = record.changes.iter().flat_map(|change| &change.forks);
-        let forks: Vec<_> = forks.filter(|(key, _)| chain_spec::runs_fork(key)).collect();
+        let hardforks = record.changes.iter().flat_map(|change| &change.forks);
+        let hardforks: Vec<_> = hardforks.filter(|(key, _)| chain_spec::runs_fork(key)).collect();
         let blobs = record.changes.iter().flat_map(|change| &change.blob_schedule);
         let blobs: Vec<_> = blobs.collect();
         let spec = genesis_spec.with_take_over(record.first_take_over());
-        let spec = if forks.is_empty() && blobs.is_empty() {
+        let spec = if hardforks.is_empty() && blobs.is_empty() {
             spec
         } else {
-            spec.with_forks(forks.into_iter(), blobs.into_iter())?
+            spec.with_forks(hardforks.into_iter(), blobs.into_iter())?
         };
-        let base = match &record.genesis {
+        let default_options = match &record.genesis {
             // Options that affect only this member's data directory keep their local values.
             Some(agreed) => {
                 let Allowlists { senders, deployers } = record.allowlists.clone();
-                let shards = own.shards;
-                let engine = own.engine;
+                let shards = local_options.shards;
+                let engine = local_options.engine;
                 ClusterOptions { shards, engine, senders, deployers, ..agreed.clone() }
             }
-            None => own,
+            None => local_options,
         };
         let chain_id = record.changes.iter().rev().find_map(|change| change.chain_id);
         let spec = spec
             .with_chain_id(chain_id.unwrap_or(spec.chain_id))
             .with_foreign(record.foreign.clone());
-        let spec = Arc::new(spec.with_rules(&base).with_settings(&base, &record.changes));
-        Ok(Self { record, base, genesis_spec, spec })
+        let spec = Arc::new(
+            spec.with_rules(&default_options).with_settings(&default_options, &record.changes),
+        );
+        Ok(Self { record, base: default_options, genesis_spec, spec })
     }
 
     /// Returns the stored form of the settings.
@@ -237,7 +240,7 @@ impl Settings {
         &self.record
     }
 
-    /// Returns the version of the rules by which members apply the log.
+    /// Returns the cluster version, which selects the rules by which members apply the log.
     pub fn version(&self) -> ClusterVersion {
         self.record.version
     }
@@ -247,13 +250,13 @@ impl Settings {
         self.record.source == BlockSource::Following
     }
 
-    /// Returns the height of the last foreign block, if the chain was taken over.
+    /// Returns the height of the last block before the take-over, if the chain was taken over.
     pub fn taken_over_at(&self) -> Option<u64> {
         self.record.source.taken_over_at()
     }
 
-    /// Returns whether this is a development chain, on which test methods may change accounts, time
-    /// and block production.
+    /// Returns whether this member considers the chain a development chain, on which test methods
+    /// may change accounts, time and block production.
     ///
     /// Until the log has the members' genesis options, the local genesis file decides. Replicated
     /// outcomes must therefore use [`Self::is_for_development`].
@@ -261,8 +264,8 @@ impl Settings {
         self.base.development
     }
 
-    /// Returns whether this is a development chain and the log records that, so that all members
-    /// agree.
+    /// Returns whether the log records that this is a development chain. All members get the same
+    /// result, so replicated code may call it.
     pub fn is_for_development(&self) -> bool {
         self.record.genesis.is_some() && self.is_development()
     }
@@ -275,24 +278,26 @@ impl Settings {
     }
 
     /// Returns the minimum timestamp of `block` if a `hardfork` change takes effect there, so that
-    /// its forks are active. Otherwise returns 0.
+    /// its hardforks are active. Otherwise returns 0.
     pub fn earliest_timestamp(&self, block: u64) -> u64 {
         let changes = self.record.changes.iter().filter(|change| change.from_block == Some(block));
         let upgrades = changes.filter(|change| change.hardfork.is_some());
         let times =
             upgrades.flat_map(|change| &change.forks).filter(|(key, _)| key.ends_with("Time"));
-        times.filter_map(|(_, at)| *at).min().unwrap_or(0)
+        times.filter_map(|(_, activation)| *activation).min().unwrap_or(0)
     }
 
-    /// The rules of all blocks, with the forks that were set.
+    /// Returns the chain specification for all blocks, including the hardforks that settings have
+    /// scheduled.
     pub fn spec(&self) -> &Arc<ChainSpec> {
         &self.spec
     }
 
     /// Returns the merged operator changes that are in effect at `block`.
     pub fn set_at(&self, block: u64) -> SettingsChange {
-        let holds = |change: &&SettingsChange| change.from_block.is_none_or(|from| from <= block);
-        let changes = self.record.changes.iter().filter(holds).cloned();
+        let is_in_effect =
+            |change: &&SettingsChange| change.from_block.is_none_or(|from| from <= block);
+        let changes = self.record.changes.iter().filter(is_in_effect).cloned();
         changes.fold(SettingsChange::default(), |before, change| change.over(before))
     }
 
@@ -317,40 +322,41 @@ impl Settings {
             senders: _,
             deployers: _,
         } = self.set_at(block);
-        let base = &self.base;
+        let defaults = &self.base;
         ClusterOptions {
-            block_time_ms: block_time_ms.unwrap_or(base.block_time_ms),
-            empty_block_time_ms: empty_block_time_ms.unwrap_or(base.empty_block_time_ms),
-            fee_recipient: fee_recipient.unwrap_or(base.fee_recipient),
-            gas_limit: gas_limit.or(base.gas_limit),
-            min_priority_fee: min_priority_fee.unwrap_or(base.min_priority_fee),
-            code_size_limit: code_size_limit.or(base.code_size_limit),
-            gasless: base.gasless || free_gas == Some(true),
-            ..base.clone()
+            block_time_ms: block_time_ms.unwrap_or(defaults.block_time_ms),
+            empty_block_time_ms: empty_block_time_ms.unwrap_or(defaults.empty_block_time_ms),
+            fee_recipient: fee_recipient.unwrap_or(defaults.fee_recipient),
+            gas_limit: gas_limit.or(defaults.gas_limit),
+            min_priority_fee: min_priority_fee.unwrap_or(defaults.min_priority_fee),
+            code_size_limit: code_size_limit.or(defaults.code_size_limit),
+            gasless: defaults.gasless || free_gas == Some(true),
+            ..defaults.clone()
         }
     }
 
-    /// Returns the activation time or height of each fork, by genesis file key.
+    /// Returns the activation time or height of each hardfork, by genesis file key.
     pub fn forks(&self) -> BTreeMap<String, u64> {
-        let own = chain_spec::fork_keys()
+        let supported = chain_spec::fork_keys()
             .filter_map(|key| Some((key.to_owned(), self.spec.fork_start(key)?)));
-        let mut forks: BTreeMap<String, u64> = own.collect();
-        // Forks that this release cannot run are missing from the chain spec, so take them from the
-        // changes.
-        for (key, at) in self.record.changes.iter().flat_map(|change| &change.forks) {
-            match at {
-                Some(at) => drop(forks.insert(key.clone(), *at)),
-                None => drop(forks.remove(key)),
+        let mut hardforks: BTreeMap<String, u64> = supported.collect();
+        // Hardforks that this release cannot run are missing from the chain spec, so take them from
+        // the changes.
+        for (key, activation) in self.record.changes.iter().flat_map(|change| &change.forks) {
+            match activation {
+                Some(activation) => drop(hardforks.insert(key.clone(), *activation)),
+                None => drop(hardforks.remove(key)),
             }
         }
-        forks
+        hardforks
     }
 
-    /// Returns the keys of the scheduled forks that are not yet active at `head`.
+    /// Returns the keys of the scheduled hardforks that are not yet active at `head`.
     pub fn forks_after(&self, head: &Header) -> Vec<String> {
-        let place = |key: &str| chain_spec::place_of(key, head.number, head.timestamp);
-        let waiting = self.forks().into_iter().filter(|(key, at)| *at > place(key));
-        waiting.map(|(key, _)| key).collect()
+        let head_point = |key: &str| chain_spec::place_of(key, head.number, head.timestamp);
+        let pending =
+            self.forks().into_iter().filter(|(key, activation)| *activation > head_point(key));
+        pending.map(|(key, _)| key).collect()
     }
 
     /// Returns whether a block cut at log index `pool_index` was built with these settings. A block
@@ -359,16 +365,18 @@ impl Settings {
         pool_index >= self.record.index
     }
 
-    /// Returns a fork that is active at the given block but that this release cannot run, if there
-    /// is one.
+    /// Returns a hardfork that is active at the given block but that this release cannot run, if
+    /// there is one.
     pub fn missing_fork(&self, number: u64, timestamp: u64) -> Option<&str> {
         let scheduled = self.record.changes.iter().flat_map(|change| &change.forks);
         let scheduled: BTreeMap<_, _> = scheduled.collect();
-        let begun = |(key, at): &(&String, &Option<u64>)| {
-            at.is_some_and(|at| at <= chain_spec::place_of(key, number, timestamp))
+        let active = |(key, activation): &(&String, &Option<u64>)| {
+            activation.is_some_and(|activation| {
+                activation <= chain_spec::place_of(key, number, timestamp)
+            })
         };
-        let mut begun = scheduled.into_iter().filter(begun);
-        begun.find(|(key, _)| !chain_spec::runs_fork(key)).map(|(key, _)| key.as_str())
+        let mut active = scheduled.into_iter().filter(active);
+        active.find(|(key, _)| !chain_spec::runs_fork(key)).map(|(key, _)| key.as_str())
     }
 
     /// Validates an operator's request, and returns the change that the leader proposes for it.
@@ -407,13 +415,13 @@ impl Settings {
                 return Err(SettingsError::UnknownFork { key: key.clone() });
             }
         }
-        for fork in change.blob_schedule.keys() {
-            if !chain_spec::blob_forks().any(|known| known == fork) {
-                return Err(SettingsError::NoBlobFork { fork: fork.clone() });
+        for hardfork in change.blob_schedule.keys() {
+            if !chain_spec::blob_forks().any(|known| known == hardfork) {
+                return Err(SettingsError::NoBlobFork { fork: hardfork.clone() });
             }
         }
-        let waiting = |change: &&SettingsChange| change.from_block > Some(head.number + 1);
-        let got = self.record.changes.iter().filter(waiting).count();
+        let is_pending = |change: &&SettingsChange| change.from_block > Some(head.number + 1);
+        let got = self.record.changes.iter().filter(is_pending).count();
         if got >= limits::SETTINGS_WAITING_COUNT_MAX {
             return Err(SettingsError::Full { got });
         }
@@ -422,17 +430,17 @@ impl Settings {
             content: SettingsContent::Change(change.clone()),
         };
         let after = self.apply(&entry, self.record.index + 1, head)?;
-        // Earlier releases reject later forks without Paris. Either record proves that no member
-        // runs such a release.
+        // Earlier releases reject later hardforks without Paris. Either record proves that no
+        // member runs such a release.
         let is_agreed = self.record.genesis.as_ref().is_some_and(|options| options.signers);
         if !is_agreed && self.record.source.is_unrecorded() && self.spec.check_paris().is_ok() {
             after.spec.check_paris()?;
         }
-        for (key, at) in &change.forks {
-            let fork = key.trim_end_matches("Time");
-            let has_blobs = after.spec.config().blob_schedule.contains_key(fork);
-            if at.is_some() && fork.starts_with("bpo") && !has_blobs {
-                return Err(SettingsError::NoBlobLimits { fork: fork.to_owned() });
+        for (key, activation) in &change.forks {
+            let hardfork = key.trim_end_matches("Time");
+            let has_blobs = after.spec.config().blob_schedule.contains_key(hardfork);
+            if activation.is_some() && hardfork.starts_with("bpo") && !has_blobs {
+                return Err(SettingsError::NoBlobLimits { fork: hardfork.to_owned() });
             }
         }
         Ok(())
@@ -480,7 +488,7 @@ impl Settings {
         Ok(Self::build(self.genesis_spec.clone(), self.base.clone(), record)?)
     }
 
-    /// Checks the `hardfork` and `free_gas` of a change.
+    /// Validates the `hardfork` and `free_gas` fields of a change.
     fn check_upgrade(&self, change: &SettingsChange, head: &Header) -> Result<(), SettingsError> {
         if let Some(upgrade) = &change.hardfork {
             if !upgrade.includes(&upgrade.key) {
@@ -500,19 +508,29 @@ impl Settings {
         }
     }
 
-    /// Checks that no fork is moved from or to a point that the chain has already passed.
+    /// Checks that no hardfork is moved from or to a point that the chain has already passed.
     fn check_forks(&self, change: &SettingsChange, head: &Header) -> Result<(), SettingsError> {
-        for (key, at) in &change.forks {
-            let here = chain_spec::place_of(key, head.number, head.timestamp);
-            let before = self.spec.fork_start(key);
-            if let Some(at) = before.into_iter().chain(*at).find(|at| *at <= here) {
-                return Err(SettingsError::ForkBegun { key: key.clone(), at, head: here });
+        for (key, activation) in &change.forks {
+            let head_point = chain_spec::place_of(key, head.number, head.timestamp);
+            let scheduled = self.spec.fork_start(key);
+            if let Some(activation) = scheduled
+                .into_iter()
+                .chain(*activation)
+                .find(|activation| *activation <= head_point)
+            {
+                return Err(SettingsError::ForkBegun {
+                    key: key.clone(),
+                    at: activation,
+                    head: head_point,
+                });
             }
         }
-        for fork in change.blob_schedule.keys() {
-            let key = format!("{fork}Time");
-            if let Some(at) = self.spec.fork_start(&key).filter(|at| *at <= head.timestamp) {
-                return Err(SettingsError::ForkBegun { key, at, head: head.timestamp });
+        for hardfork in change.blob_schedule.keys() {
+            let key = format!("{hardfork}Time");
+            if let Some(activation) =
+                self.spec.fork_start(&key).filter(|activation| *activation <= head.timestamp)
+            {
+                return Err(SettingsError::ForkBegun { key, at: activation, head: head.timestamp });
             }
         }
         Ok(())
@@ -530,7 +548,7 @@ impl SettingsRecord {
         }
     }
 
-    /// Applies the changes of allowlists, and removes them from `change`.
+    /// Applies the allowlist changes in `change` to this record, and removes them from `change`.
     fn move_allowlists(&mut self, change: &mut SettingsChange) -> Result<(), SettingsError> {
         if change.has_allowlists() && self.genesis.is_none() {
             return Err(SettingsError::NoGenesis);
@@ -546,19 +564,20 @@ impl SettingsRecord {
         Ok(())
     }
 
-    /// Inserts a change, which has its first block, in the order in which changes take effect.
+    /// Inserts a change in the order in which changes take effect. Its `from_block` must be set.
     pub fn add(&mut self, change: SettingsChange) {
-        let place = self.changes.partition_point(|other| other.from_block <= change.from_block);
-        self.changes.insert(place, change);
+        let position = self.changes.partition_point(|other| other.from_block <= change.from_block);
+        self.changes.insert(position, change);
         // Merge the oldest changes. They are already in effect, because fewer changes may be
         // pending than are kept.
         while self.changes.len() > limits::SETTINGS_CHANGE_COUNT_MAX {
-            let begun = limits::SETTINGS_CHANGE_COUNT_MAX - limits::SETTINGS_WAITING_COUNT_MAX;
-            let mut oldest = self.changes[..begun].iter();
-            let place = oldest.position(|change| !change.changes_execution()).unwrap_or(0);
-            let first = self.changes.remove(place);
-            let second = self.changes.remove(place);
-            self.changes.insert(place, second.over(first));
+            let active_count =
+                limits::SETTINGS_CHANGE_COUNT_MAX - limits::SETTINGS_WAITING_COUNT_MAX;
+            let mut oldest = self.changes[..active_count].iter();
+            let position = oldest.position(|change| !change.changes_execution()).unwrap_or(0);
+            let first = self.changes.remove(position);
+            let second = self.changes.remove(position);
+            self.changes.insert(position, second.over(first));
         }
     }
 }

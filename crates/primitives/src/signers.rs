@@ -1,27 +1,33 @@
-//! Signers' chains: chains that began under Clique, IBFT or QBFT.
+//! Proof-of-authority (PoA) chains: chains that began under Clique, IBFT or QBFT.
 //!
-//! Such a chain has *foreign* blocks, which its signers made, followed by the cluster's *own*
-//! blocks. A header shows which kind it is, so its hash follows from the header and the genesis
-//! alone. Its execution also depends on the recorded [`ForeignRules`].
+//! Such a chain has *PoA blocks*, which its signers produced, followed by the blocks that the
+//! cluster builds. A header shows which kind it is, so its hash follows from the header and the
+//! genesis alone. Its execution also depends on the [`ForeignRules`].
 
 mod config;
+mod deviation;
 mod seal;
 mod transitions;
 mod variant;
 
-pub(crate) use config::{ENGINE_KEYS, clique_block_times};
+pub(crate) use config::clique_block_times;
+pub use deviation::{Deviation, Variant};
 pub use seal::SealError;
 pub use transitions::Transition;
-pub use variant::{Deviation, ForeignRules, Variant};
+pub use variant::ForeignRules;
 
 use alloy_consensus::Header;
 use alloy_primitives::Address;
 use std::fmt;
 
-/// The longest extra data of an own block. That of every engine is longer.
+/// The keys of a genesis file's `config` that select a proof-of-authority engine.
+pub(crate) const ENGINE_KEYS: [&str; 5] = ["clique", "istanbul", "ibft", "ibft2", "qbft"];
+
+/// The maximum extra data length of a block that the cluster builds. Every PoA engine's extra data
+/// is longer.
 const OWN_EXTRA_DATA_LEN_MAX: usize = 32;
 
-/// The consensus engine that made a foreign block.
+/// The proof-of-authority (PoA) consensus engine that produced a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SignerEngine {
     /// Clique (EIP-225).
@@ -34,56 +40,56 @@ pub enum SignerEngine {
     Qbft,
 }
 
-/// The rules of a chain's foreign blocks, by height.
+/// The schedule of a chain's proof-of-authority (PoA) rules, by block height.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Signers {
-    /// Ordered by their first blocks. The first one begins at block 0.
+    /// The rules of each stage, ordered by first block. The first stage starts at block 0.
     stages: Vec<SignerRules>,
     /// Whether the genesis is GoQuorum's.
     is_quorum: bool,
-    /// The keys of the genesis that cannot be obeyed, each with the reason.
+    /// The genesis keys that cannot be honoured, each with the reason.
     refused: Vec<(String, &'static str)>,
 }
 
-/// The rules of foreign blocks from one height on.
+/// The rules of proof-of-authority (PoA) blocks from one height on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SignerRules {
     first_block: u64,
     /// Whether Besu reads `first_block` as a timestamp, as it does for transitions from Shanghai
     /// on.
     is_timed: bool,
-    /// The engine that makes the blocks.
+    /// The PoA engine that produces the blocks.
     pub engine: SignerEngine,
     /// The block reward, in wei.
     pub reward: u128,
-    /// Receives the reward and the priority fees in place of the proposer.
+    /// The account that receives the reward and the priority fees in place of the proposer.
     pub beneficiary: Option<Address>,
-    /// Milliseconds between blocks, if the genesis names them.
+    /// The block time in milliseconds, if the genesis sets one.
     pub block_time_ms: Option<u64>,
-    /// Milliseconds between empty blocks, if the genesis names them.
+    /// The time between empty blocks in milliseconds, if the genesis sets one.
     pub empty_block_time_ms: Option<u64>,
-    /// Milliseconds that validators wait for a proposer before they choose the next one, if the
-    /// genesis names them.
+    /// The round timeout in milliseconds, after which validators choose the next proposer, if the
+    /// genesis sets one.
     round_timeout_ms: Option<u64>,
 }
 
 impl Signers {
-    /// Returns the rules of a foreign block at this height.
+    /// Returns the rules of a PoA block at this height.
     pub fn at(&self, number: u64) -> &SignerRules {
-        let begun = self.stages.iter().rfind(|stage| stage.first_block <= number);
-        begun.expect("the first stage begins at block 0")
+        let current = self.stages.iter().rfind(|stage| stage.first_block <= number);
+        current.expect("the first stage begins at block 0")
     }
 
-    /// Returns the rules of a foreign block if transitions from Shanghai on name timestamps. The
-    /// engine depends on the height alone.
+    /// Returns the rules of a PoA block when transitions from Shanghai on are read as timestamps.
+    /// The engine depends on the height alone.
     pub fn at_time(&self, number: u64, timestamp: u64) -> SignerRules {
-        let has_begun = |stage: &&SignerRules| {
+        let has_started = |stage: &&SignerRules| {
             stage.first_block <= if stage.is_timed { timestamp } else { number }
         };
         let by_height = self.at(number);
         SignerRules {
             engine: by_height.engine,
-            ..*self.stages.iter().rfind(has_begun).unwrap_or(by_height)
+            ..*self.stages.iter().rfind(has_started).unwrap_or(by_height)
         }
     }
 
@@ -102,13 +108,13 @@ impl Signers {
         self.is_quorum
     }
 
-    /// Returns whether a transition begins after this block.
+    /// Returns whether a PoA transition is scheduled after this block.
     pub fn changes_after(&self, head: &Header) -> bool {
         self.at_time(head.number + 1, head.timestamp).first_block < self.at(u64::MAX).first_block
     }
 
-    /// Returns the rules of a header if it is a foreign block's. Block 0 comes from the genesis
-    /// file, and is not foreign.
+    /// Returns the rules for a header if it is a PoA block's. Block 0 comes from the genesis file,
+    /// and is not a PoA block.
     pub fn of(&self, header: &Header) -> Option<&SignerRules> {
         let is_foreign = header.number > 0
             && !header.difficulty.is_zero()
@@ -116,7 +122,7 @@ impl Signers {
         is_foreign.then(|| self.at(header.number))
     }
 
-    /// Returns the keys of the genesis that cannot be obeyed, each with the reason.
+    /// Returns the genesis keys that cannot be honoured, each with the reason.
     pub(crate) fn refused_keys(&self) -> &[(String, &'static str)] {
         &self.refused
     }

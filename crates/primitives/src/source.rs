@@ -8,20 +8,20 @@ use alloy_consensus::Header;
 use alloy_primitives::B256;
 use serde::{Deserialize, Serialize};
 
-/// The source of a chain's next blocks.
+/// The source of a chain's next blocks, as the replicated settings record it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum BlockSource {
-    /// The log names no source. The genesis file and the node's configuration decide.
+    /// The log records no block source, so the genesis file and the node's configuration decide.
     #[default]
     Unrecorded,
     /// Blocks come from another chain's node, and the cluster builds none.
     Following,
-    /// The cluster builds the blocks above this one.
+    /// The cluster has taken the chain over, and builds the blocks above this one.
     TakenOver(ForeignBlock),
 }
 
-/// The last block that a chain received from elsewhere.
+/// The last block received from a followed chain, after which the cluster takes the chain over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ForeignBlock {
@@ -31,26 +31,28 @@ pub struct ForeignBlock {
     pub hash: B256,
 }
 
-/// A settings entry about the source of blocks.
+/// A settings change that concerns following another chain or taking it over.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum SourceChange {
-    /// Begins to follow another chain. It has no effect after a take-over.
+    /// Starts following another chain. It has no effect after a take-over.
     Follow,
     /// Replaces the settings with those of the followed BlockRaFT chain.
     Adopt {
         /// The options that the followed chain's members have agreed on.
         genesis: Option<Box<ClusterOptions>>,
-        /// The followed chain's changes.
+        /// The followed chain's settings changes.
         changes: Vec<SettingsChange>,
         /// The height of the last block that the followed chain has itself taken over, if any.
         taken_over_at: Option<u64>,
     },
-    /// Ends following. It has no effect unless this block is the head.
+    /// Stops following and takes the chain over. It has no effect unless this block is the head.
     TakeOver(ForeignBlock),
-    /// Sets the variant with which foreign blocks are executed from this height on.
+    /// Sets the client variant with which proof-of-authority blocks are executed from this height
+    /// on.
     Variant(u64, Variant),
-    /// Adds transitions to those of the genesis. It has no effect if one of them has begun.
+    /// Adds proof-of-authority transitions to those of the genesis. It has no effect if one of them
+    /// is already active.
     Transitions(Vec<Transition>),
 }
 
@@ -60,7 +62,7 @@ impl BlockSource {
         *self == Self::Unrecorded
     }
 
-    /// Returns the height of the last foreign block, if the chain was taken over.
+    /// Returns the height of the last block before the take-over, if the chain was taken over.
     pub(crate) fn taken_over_at(&self) -> Option<u64> {
         match self {
             Self::TakenOver(last) => Some(last.number),
@@ -78,8 +80,9 @@ impl SettingsRecord {
 }
 
 impl Settings {
-    /// Returns whether a member must not build blocks: the cluster follows another chain, or the
-    /// member has an upstream and the log does not name a source yet.
+    /// Returns whether blocks are expected from an upstream, so that this member must not build
+    /// any: the cluster follows another chain, or the member has an upstream and the log records no
+    /// source yet.
     pub fn expects_foreign_blocks(&self, has_upstream: bool) -> bool {
         self.is_following() || (has_upstream && self.record().source.is_unrecorded())
     }

@@ -10,15 +10,15 @@ use std::sync::Arc;
 /// A failure to read the state. It is never an EVM outcome.
 #[derive(Debug, thiserror::Error)]
 pub enum StateError {
-    /// The history before this block was pruned.
+    /// The state of the requested block was pruned.
     #[error("historical state of block {requested} is not available, the oldest is {oldest}")]
     Pruned {
-        /// The block asked for.
+        /// The number of the requested block.
         requested: u64,
         /// The oldest block that can be read.
         oldest: u64,
     },
-    /// A block that is not there yet.
+    /// The block with this number does not exist yet.
     #[error("header not found")]
     UnknownBlock(u64),
     /// The database failed. This error stops the node.
@@ -31,32 +31,32 @@ pub enum StateError {
     /// The stored data is corrupt.
     #[error("state database is corrupt at {place}: {problem}")]
     Corrupt {
-        /// Table and key.
+        /// The table and key of the corrupt record.
         place: String,
         /// A description of the corruption.
         problem: String,
     },
 }
 
-/// The state at one block, or on top of one. Implemented by the stored view, by layers over it, and
-/// by the in-memory state of tests.
+/// Read access to the state at one block, possibly with changes on top. Implemented by the stored
+/// view, by layers over it, and by the in-memory state of tests.
 pub trait StateReader: Send + Sync {
-    /// The account, or `None` where there is none.
+    /// Returns the account at this address, or `None` if it does not exist.
     fn account(&self, address: Address) -> Result<Option<Account>, StateError>;
     /// Returns [`Self::account`] for each address. A stored state reads many accounts faster
     /// together.
     fn accounts(&self, addresses: &[Address]) -> Result<Vec<Option<Account>>, StateError> {
         addresses.iter().map(|address| self.account(*address)).collect()
     }
-    /// A storage slot; zero where there is none.
+    /// Returns the value of a storage slot; zero if it is not set.
     fn storage(&self, address: Address, slot: U256) -> Result<U256, StateError>;
     /// Returns whether an account without nonce and code has storage, which forbids creating a
     /// contract at its address (EIP-7610). For other accounts the result is unreliable: slots that
     /// became zero may still count.
     fn has_storage(&self, address: Address) -> Result<bool, StateError>;
-    /// Code by its keccak256.
+    /// Returns the contract code with this hash.
     fn code(&self, code_hash: B256) -> Result<Bytes, StateError>;
-    /// The hash of an ancestor block (BLOCKHASH); zero where there is none.
+    /// Returns the hash of an ancestor block (BLOCKHASH); zero if there is none.
     fn block_hash(&self, number: u64) -> Result<B256, StateError>;
 }
 
@@ -115,8 +115,8 @@ impl<T: StateReader + ?Sized> StateReader for &T {
     }
 }
 
-/// A diff indexed for lookups. It may be stacked on the index of earlier diffs, and then reads as
-/// their merge.
+/// A state diff indexed for lookups. It may be stacked on the index of earlier diffs, and then
+/// reads as their merge.
 #[derive(Debug, Default)]
 pub struct DiffIndex {
     accounts: AddressMap<AccountLayer>,
@@ -132,7 +132,7 @@ struct AccountLayer {
 }
 
 impl DiffIndex {
-    /// Indexes a diff.
+    /// Builds the lookup index of a state diff.
     pub fn new(diff: &StateDiff) -> Self {
         let accounts = diff
             .accounts
@@ -150,7 +150,8 @@ impl DiffIndex {
         Self { accounts, codes, below: None }
     }
 
-    /// Indexes a diff that follows those of `below`, at the cost of that diff alone.
+    /// Builds the index of a diff that follows those of `below`. The cost depends only on the new
+    /// diff.
     pub fn over(below: Option<Arc<Self>>, diff: &StateDiff) -> Self {
         Self { below, ..Self::new(diff) }
     }
@@ -184,27 +185,27 @@ impl DiffIndex {
         })
     }
 
-    /// Whether the account has storage; `None` where the diff does not say. See
+    /// Returns whether the account has storage, or `None` if the diff does not determine it. See
     /// [`StateReader::has_storage`].
     pub fn has_storage(&self, address: &Address) -> Option<bool> {
         // A newer layer may have cleared a slot.
         let is_set = |slot: &U256| self.storage(address, slot) != Some(U256::ZERO);
         self.layers(address).find_map(|layer| {
-            let holds = layer.storage.keys().any(is_set);
-            (holds || layer.wiped).then_some(holds)
+            let has_nonzero_slot = layer.storage.keys().any(is_set);
+            (has_nonzero_slot || layer.wiped).then_some(has_nonzero_slot)
         })
     }
 
-    /// Code that this diff brought.
+    /// Returns the code with this hash, if the diff added it.
     pub fn code(&self, code_hash: &B256) -> Option<&Bytes> {
         self.stack().find_map(|index| index.codes.get(code_hash))
     }
 }
 
-/// A state with a block's changes on top.
+/// One block's indexed state changes, as a layer of a [`LayeredState`].
 #[derive(Clone, Debug)]
 pub struct DiffLayer {
-    /// The changes.
+    /// The block's state changes, indexed for lookups.
     pub diff: Arc<DiffIndex>,
     /// Number and hash of the block.
     pub block: (u64, B256),
@@ -214,7 +215,7 @@ pub struct DiffLayer {
 /// replicated.
 #[derive(Clone, Debug)]
 pub struct LayeredState<S> {
-    /// The state below.
+    /// The state underneath the layers.
     pub base: S,
     /// The blocks' changes, in block order.
     pub layers: Vec<DiffLayer>,
@@ -256,18 +257,18 @@ impl<S: StateReader> StateReader for LayeredState<S> {
 /// A complete state in memory, for oracles and tests.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemoryState {
-    /// Accounts that exist.
+    /// The existing accounts, by address.
     pub accounts: AddressMap<Account>,
-    /// Slots that are not zero.
+    /// The non-zero storage slots, by account.
     pub storage: AddressMap<U256Map<U256>>,
-    /// Code by hash.
+    /// Contract code, by code hash.
     pub codes: B256Map<Bytes>,
     /// Hashes of known blocks.
     pub block_hashes: HashMap<u64, B256>,
 }
 
 impl MemoryState {
-    /// Applies a diff.
+    /// Applies a state diff in place.
     pub fn apply(&mut self, diff: &StateDiff) {
         for code in &diff.codes {
             self.codes.insert(keccak256(code), code.clone());

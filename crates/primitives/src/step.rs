@@ -8,7 +8,7 @@ use std::sync::Arc;
 pub struct AppliedStep {
     /// The state machine's position after this step.
     pub applied: AppliedPosition,
-    /// The block that joined the chain, if one did: its number is the head's plus one.
+    /// The block that this step appends, if any. Its number is the head's plus one.
     pub block: Option<CommittedBlock>,
     /// Changes to the stored pool, in order.
     pub pool: Vec<PoolChange>,

@@ -23,8 +23,8 @@ pub enum TextError {
     Utf32,
 }
 
-/// Returns text from another machine with its control characters escaped, so that a terminal shows
-/// them and obeys none.
+/// Escapes the control characters in text from another machine, so that a terminal displays them
+/// instead of interpreting them.
 pub fn printable(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {
@@ -78,14 +78,14 @@ pub fn text_reader<'a>(mut bytes: impl Read + 'a) -> io::Result<Box<dyn Read + '
 struct Utf8Reader<R> {
     bytes: R,
     line: usize,
-    /// The start of a character whose end comes with the next piece.
+    /// The first bytes of a character that continues in the next read.
     unchecked: Vec<u8>,
 }
 
 impl<R: Read> Read for Utf8Reader<R> {
-    fn read(&mut self, piece: &mut [u8]) -> io::Result<usize> {
-        let len = self.bytes.read(piece)?;
-        self.unchecked.extend_from_slice(&piece[..len]);
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let len = self.bytes.read(buffer)?;
+        self.unchecked.extend_from_slice(&buffer[..len]);
         let error = std::str::from_utf8(&self.unchecked).err();
         let valid_len = error.map_or(self.unchecked.len(), |error| error.valid_up_to());
         self.line += self.unchecked.drain(..valid_len).filter(|byte| *byte == b'\n').count();
@@ -103,9 +103,9 @@ fn utf8(bytes: &[u8]) -> Result<Cow<'_, str>, TextError> {
     })
 }
 
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Cow<'_, str>, TextError> {
+fn utf16(bytes: &[u8], unit_from_bytes: fn([u8; 2]) -> u16) -> Result<Cow<'_, str>, TextError> {
     let (pairs, rest) = bytes.as_chunks::<2>();
-    let units = pairs.iter().map(|pair| unit(*pair));
+    let units = pairs.iter().map(|pair| unit_from_bytes(*pair));
     let text: Result<String, _> = char::decode_utf16(units).collect();
     text.ok().map(Cow::Owned).filter(|_| rest.is_empty()).ok_or(TextError::Utf16)
 }

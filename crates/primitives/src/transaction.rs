@@ -5,8 +5,8 @@ use alloy_consensus::{Signed, Transaction as _, TxEnvelope};
 use alloy_eips::eip2930::AccessList;
 use alloy_primitives::{B256, Log};
 
-/// Memory of a transaction and its receipt without their variable parts, including allocator and
-/// index overhead.
+/// The estimated memory use of a transaction and its receipt without their variable parts,
+/// including allocator and index overhead.
 const TX_MEMORY_BYTES: usize = size_of::<TxEnvelope>() + size_of::<Receipt>() + 192;
 
 /// Caches the hash of a transaction, so that it is not encoded again to compute it. `raw_hash` is

@@ -2,28 +2,29 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Selects the rules by which members apply the log. A `Settings` entry raises it once every
-/// member's program has the new version, and it never falls. So members of two releases stay equal,
-/// and an old log replays to the same result.
+/// The cluster version, which selects the rules by which members apply the log. A settings entry
+/// raises it once every member's program supports the new version, and it never decreases. So
+/// members of two releases reach the same state, and applying an old log again gives the same
+/// result.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum ClusterVersion {
-    /// The version of a log that names none.
+    /// The initial version, which applies until the log records another.
     #[default]
     V1,
-    /// The pool takes nonces at any distance, knows the nonces of a sender's own authorizations,
-    /// keeps a replacement in its place, and lets transactions behind a gap expire.
+    /// The pool accepts nonces at any distance, tracks the nonces of a sender's own authorizations,
+    /// gives a replacement its predecessor's position, and expires transactions behind a nonce gap.
     V2,
-    /// A batch and its block may share a log entry.
+    /// A batch of transactions and its block may share one log entry.
     V3,
     /// Transactions without blobs may fill the nonce gap before a blob transaction.
     V4,
-    /// Every leader logs a random id, and members return outcomes in which the transactions of one
-    /// sender commute.
+    /// Every leader logs a random leadership id, and members return execution outcomes in which the
+    /// transactions of one sender commute.
     V5,
 }
 
 impl ClusterVersion {
-    /// The newest version that this program has.
+    /// The newest cluster version that this release supports.
     pub const LATEST: Self = Self::V5;
 
     /// Returns whether this is the first version, which is omitted when serialized.

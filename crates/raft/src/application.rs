@@ -6,17 +6,17 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::any::Any;
 
-/// The replicated state machine. `apply` and [`crate::PulledState::install`] are called on one
-/// worker thread, one after the other; the other methods at any time, also while `apply` runs. All
-/// but `applied` and `persisted` may block.
+/// The replicated state machine. `apply` and [`crate::PulledState::install`] are called
+/// sequentially on one worker thread. The other methods may be called at any time, also while
+/// `apply` runs. All except [`Self::applied`] and [`Self::persisted`] may block.
 pub trait Application: Send + Sync + 'static {
-    /// The position up to which entries are applied. After a restart it is that of the state on
+    /// Returns the position of the last applied entry. After a restart it is that of the state on
     /// disk, and the entries after it are applied again. The application keeps
     /// [`AppliedPosition::membership`]: the bytes of the last [`Payload::Membership`], or those of
     /// the installed snapshot.
     fn applied(&self) -> AppliedPosition;
 
-    /// Applies committed entries: contiguous, in log order, one response for each.
+    /// Applies contiguous committed entries in log order, and returns one response for each.
     fn apply(&self, entries: Vec<AppliedEntry>) -> Result<Vec<Output>, ApplicationError>;
 
     /// Returns whether applying these entries is faster than a round trip to the worker thread.
@@ -32,8 +32,8 @@ pub trait Application: Send + Sync + 'static {
         false
     }
 
-    /// Returns the content of this member's first entry as a leader, which is blank otherwise. This
-    /// method must not block.
+    /// Returns the payload of the first entry that this member appends as a new leader. With
+    /// `None`, that entry is blank. This method must not block.
     fn first_entry(&self) -> Option<Bytes> {
         None
     }
@@ -42,35 +42,36 @@ pub trait Application: Send + Sync + 'static {
     /// up to it.
     fn persisted(&self) -> AppliedPosition;
 
-    /// Whether a replay of the whole log would produce a different state. The first entry is then
-    /// purged at once, so that new members pull the state. It extends
+    /// Returns whether the state contains data that applying the whole log would not reproduce. The
+    /// first entry is then purged at once, so that new members pull the state. It extends
     /// [`crate::RaftConfig::has_unlogged_state`] to a state that arises after startup.
     fn has_unlogged_state(&self) -> bool {
         false
     }
 
-    /// Responds to another member's [`crate::pull`].
+    /// Serves a state transfer request that another member has sent with [`crate::pull`].
     fn serve_transfer(&self, peer: NodeId, request: &[u8]) -> Result<Bytes, HandlerError>;
 }
 
 /// A committed entry for the state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AppliedEntry {
-    /// The entry's position in the log. `leader` is 0: a term has one leader.
+    /// The entry's position in the log. Its `leader` field is always 0, because a term has only one
+    /// leader.
     pub position: LogPosition,
-    /// The entry's content.
+    /// The entry's payload.
     pub payload: Payload,
 }
 
-/// The content of an entry.
+/// The payload of a committed log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Payload {
-    /// A new leader's first entry, without an [`Application::first_entry`]. Only the position
-    /// moves.
+    /// The empty first entry of a new leader, if the application has no
+    /// [`Application::first_entry`]. It only advances the applied position.
     Blank,
-    /// The cluster's members changed: the bytes to keep as [`AppliedPosition::membership`].
+    /// A membership change. The application stores these bytes as [`AppliedPosition::membership`].
     Membership(Vec<u8>),
-    /// The bytes that were proposed.
+    /// The bytes that the application proposed.
     Entry(Bytes),
 }
 
@@ -95,13 +96,13 @@ impl Output {
     }
 }
 
-/// The state machine failed. Always fatal: the node stops and another one leads.
+/// A failure of the state machine. It is always fatal: the node stops, and another member leads.
 #[derive(Debug, thiserror::Error)]
 #[error("state machine failed to {action}")]
 pub struct ApplicationError {
-    /// The failed action: "apply", "install a snapshot" and the like.
+    /// The action that failed, such as "apply" or "install a snapshot".
     pub action: &'static str,
-    /// The reason.
+    /// The application's underlying error.
     #[source]
     pub source: Box<dyn std::error::Error + Send + Sync>,
 }

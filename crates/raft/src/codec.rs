@@ -4,12 +4,13 @@
 //! entry, postcard for a membership, nothing for a blank. Its index is kept beside it.
 
 use crate::types::{CommittedLeaderId, Entry, EntryData, EntryPayload, LogId};
+use blockraft_storage::StorageError;
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Serialize, de::DeserializeOwned};
 
-/// The version of the record above.
+/// The format version in the first byte of a log record.
 const RECORD_VERSION: u8 = 1;
-/// Bytes before the payload.
+/// The size of a log record's header: version, kind and term.
 pub(crate) const RECORD_HEADER_BYTES: usize = 10;
 
 const KIND_BLANK: u8 = 0;
@@ -35,6 +36,11 @@ impl From<CodecError> for std::io::Error {
     }
 }
 
+/// Converts a decoding error into a storage error that reports `place` as corrupt.
+pub(crate) fn corrupt(place: &str, error: &CodecError) -> StorageError {
+    StorageError::Corrupt { place: place.to_owned(), problem: error.to_string() }
+}
+
 /// Returns the approximate size of an entry in memory and on disk.
 pub(crate) fn entry_bytes(entry: &Entry) -> usize {
     let payload = match &entry.payload {
@@ -45,14 +51,14 @@ pub(crate) fn entry_bytes(entry: &Entry) -> usize {
     RECORD_HEADER_BYTES + payload
 }
 
-/// The record of an entry.
+/// Encodes an entry as a log record.
 pub(crate) fn encode_entry(entry: &Entry) -> Bytes {
     let mut out = BytesMut::with_capacity(entry_bytes(entry));
     put_entry(entry, &mut out);
     out.freeze()
 }
 
-/// Appends the record of an entry.
+/// Encodes an entry as a log record and appends it to `out`.
 pub(crate) fn put_entry(entry: &Entry, out: &mut BytesMut) {
     out.put_u8(RECORD_VERSION);
     let term = **entry.log_id.committed_leader_id();
@@ -74,7 +80,7 @@ pub(crate) fn put_entry(entry: &Entry, out: &mut BytesMut) {
     }
 }
 
-/// Reads a record back. The payload is shared with `record`, not copied.
+/// Decodes the log record at `index`. The payload is shared with `record`, not copied.
 pub(crate) fn decode_entry(index: u64, record: &Bytes) -> Result<Entry, CodecError> {
     let (term, kind) = decode_header(record)?;
     let payload = match kind {
@@ -86,7 +92,8 @@ pub(crate) fn decode_entry(index: u64, record: &Bytes) -> Result<Entry, CodecErr
     Ok(Entry { log_id: LogId::new(CommittedLeaderId::new(term), index), payload })
 }
 
-/// The application's bytes in a stored record of the log; `None` for entries that are Raft's own.
+/// Returns the application's payload in a stored log record, or `None` for a blank or membership
+/// entry.
 ///
 /// # Errors
 /// The record was not written by this crate.
@@ -118,7 +125,7 @@ pub(crate) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     postcard::to_stdvec(value).expect("raft's own types have no unsized or unknown parts")
 }
 
-/// Reads [`encode`] back.
+/// Decodes a postcard value that [`encode`] has written.
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
     Ok(postcard::from_bytes(bytes)?)
 }

@@ -4,47 +4,50 @@ use crate::RaftError;
 use blockraft_primitives::limits;
 use std::{sync::Arc, time::Duration};
 
-/// Bytes of entries that one replication request carries, unless a single entry is longer.
+/// The maximum size of the entries in one replication request, unless a single entry is larger.
 pub(crate) const APPEND_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Bytes of entries handed to the state machine at a time, unless a single entry is longer.
+/// The maximum size of a batch of entries for the state machine, unless a single entry is larger.
 pub(crate) const APPLY_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Entries handed to the state machine at a time.
+/// The maximum number of entries in a batch for the state machine.
 pub(crate) const APPLY_ENTRY_COUNT_MAX: usize = 256;
-/// Replication requests on their way to one follower.
+/// The maximum number of replication requests in flight to one follower.
 pub(crate) const APPEND_PIPELINE_LEN: usize = 8;
-/// Bytes of recent entries kept in memory beyond those not yet durable.
+/// The size limit of the in-memory log cache. Entries that are not durable yet may exceed it.
 pub(crate) const LOG_CACHE_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Writes waiting for the log writer.
+/// The maximum number of writes queued for the log writer.
 pub(crate) const LOG_WRITE_QUEUE_LEN_MAX: usize = 4096;
-/// Bytes that one durable write of the log merges, unless a single append is longer.
+/// The size at which the log writer stops merging queued appends into one durable write.
 pub(crate) const LOG_WRITE_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// The longest wait for the response to a heartbeat. No other is sent to that member meanwhile.
+/// The maximum timeout of a heartbeat. No further heartbeat is sent to a member while one is
+/// pending.
 const HEARTBEAT_TIMEOUT_MS_MAX: u64 = 2000;
 
-/// Proposals and messages of other members that wait for Raft's core.
+/// The maximum number of proposals and peer messages queued for Raft's core.
 const PROPOSAL_QUEUE_LEN_MAX: u64 = 8192;
 
 /// Timers and thresholds of one member. All members should agree on the timers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RaftConfig {
-    /// A leader's heartbeat, milliseconds.
+    /// The interval between a leader's heartbeats, in milliseconds.
     pub heartbeat_ms: u64,
-    /// Shortest election timeout, milliseconds.
+    /// The minimum election timeout, in milliseconds.
     pub election_min_ms: u64,
-    /// Longest election timeout, and the leader's lease, milliseconds.
+    /// The maximum election timeout, in milliseconds. It is also the duration of the leader's
+    /// lease.
     pub election_max_ms: u64,
     /// Number of entries between log compactions.
     pub snapshot_entry_interval: u64,
-    /// Number of already persisted entries that a compaction keeps.
+    /// Number of already persisted entries that a log compaction retains.
     pub log_entries_kept: u64,
-    /// Entries that one replication request carries.
+    /// The maximum number of entries in one replication request.
     pub append_entry_count_max: u64,
     /// Log size at which it is compacted to half that size, regardless of the number of entries.
     pub log_bytes_max: u64,
-    /// Bytes of the log beyond which it is not kept for any member.
+    /// The log size in bytes above which entries are purged even if a lagging member still needs
+    /// them.
     pub log_held_bytes_max: u64,
-    /// How long the log is kept for a member that has fallen silent, milliseconds.
+    /// How long the log is retained for a member that has stopped responding, in milliseconds.
     pub hold_ms: u64,
     /// Whether the application has state that did not come from the log. The first entry is then
     /// purged at once, so that new members pull that state.
@@ -74,18 +77,19 @@ impl Default for RaftConfig {
 }
 
 impl RaftConfig {
-    /// How long a replication request may take before the connection counts as stuck. Longer than
-    /// openraft's own budget, which a single slow fsync would overrun.
+    /// Returns the timeout of a replication request, after which the connection counts as stuck. It
+    /// is longer than openraft's own budget, which a single slow fsync would overrun.
     pub(crate) fn append_timeout(&self) -> Duration {
         Duration::from_millis(2 * self.election_max_ms)
     }
 
-    /// The longest round trip that leaves the timers room for a flush and a late packet.
+    /// Returns the longest round-trip time for which the election timeout still allows for a flush
+    /// and a late packet.
     pub(crate) fn round_trip_max(&self) -> Duration {
         Duration::from_millis(self.election_min_ms * 3 / 5)
     }
 
-    /// How long a heartbeat may wait for its response. It is below the election timeout, so that
+    /// Returns the timeout of a heartbeat request. It is below the election timeout, so that
     /// the next heartbeat can still prevent an election.
     pub(crate) fn heartbeat_timeout(&self) -> Duration {
         let timeout_ms = (self.election_min_ms * 9 / 10).min(HEARTBEAT_TIMEOUT_MS_MAX);
@@ -100,7 +104,7 @@ impl RaftConfig {
             election_timeout_max: self.election_max_ms,
             max_payload_entries: self.append_entry_count_max,
             replication_lag_threshold: self.snapshot_entry_interval + self.log_entries_kept,
-            // Only `retention.rs` purges the log.
+            // Only `log_retention.rs` purges the log.
             snapshot_policy: openraft::SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: u64::MAX,
             api_channel_size: Some(PROPOSAL_QUEUE_LEN_MAX),

@@ -4,7 +4,7 @@ use crate::ApplicationError;
 use blockraft_primitives::{NodeId, node_number};
 use blockraft_storage::StorageError;
 
-/// The node could not start, or has stopped for good.
+/// The reason why Raft could not start, or has stopped permanently.
 #[derive(Debug, thiserror::Error)]
 pub enum RaftError {
     /// The timers or thresholds contradict each other.
@@ -16,10 +16,10 @@ pub enum RaftError {
     /// The state machine failed.
     #[error(transparent)]
     Application(#[from] ApplicationError),
-    /// The node was asked to stop.
+    /// Raft was shut down on request.
     #[error("raft was shut down")]
     ShutDown,
-    /// openraft stopped by itself; the text is its own.
+    /// openraft stopped with this error message.
     #[error("raft stopped: {0}")]
     Stopped(String),
 }
@@ -42,7 +42,7 @@ pub enum ProposeError {
     Fatal,
 }
 
-/// Why a read barrier was not reached.
+/// The reason why a linearizable read barrier failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BarrierError {
     /// Only the leader can confirm a read index.
@@ -51,7 +51,7 @@ pub enum BarrierError {
         /// The leader; `None` while none is known.
         leader: Option<NodeId>,
     },
-    /// A majority did not answer in time.
+    /// No majority responded in time.
     #[error("this node could not confirm its leadership with a quorum")]
     NoQuorum,
     /// The node has stopped.
@@ -59,10 +59,10 @@ pub enum BarrierError {
     Fatal,
 }
 
-/// Why leadership was not handed over.
+/// The reason why a leadership transfer failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TransferError {
-    /// There is nothing to hand over.
+    /// This node is not the leader.
     #[error("{}", not_leader(*leader))]
     NotLeader {
         /// The leader, if one is known.
@@ -71,10 +71,10 @@ pub enum TransferError {
     /// There is no other voter, or none responds.
     #[error("cannot transfer leadership: no other voter responds")]
     NoTarget,
-    /// The target does not respond, or its disk hangs. This node leads on.
+    /// The target does not respond, or its disk hangs. This node remains the leader.
     #[error("node {} does not respond, or its disk is stalled", node_number(*.0))]
     Unresponsive(NodeId),
-    /// The target is no voter.
+    /// The target is not a voter.
     #[error("node {} is not a voter", node_number(*.0))]
     NotVoter(NodeId),
     /// The target did not take over in time.
@@ -85,7 +85,7 @@ pub enum TransferError {
     Fatal,
 }
 
-/// Why the membership was not changed.
+/// The reason why a membership change failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MembershipChangeError {
     /// Only the leader changes the membership.
@@ -94,22 +94,25 @@ pub enum MembershipChangeError {
         /// The leader, if one is known.
         leader: Option<NodeId>,
     },
-    /// Another change is on its way, or the leader is so new that it has committed nothing yet.
+    /// Another membership change is in progress, or the leader has committed no entry in its term
+    /// yet.
     #[error("another membership change is in progress")]
     InProgress,
-    /// The node is no member.
+    /// The node is not a member of the cluster.
     #[error("node {} is not a member", node_number(*.0))]
     UnknownMember(NodeId),
-    /// No voter would be left.
+    /// The change would leave the cluster without voters.
     #[error("the membership change would leave no voters")]
     NoVoters,
-    /// A known member would change its address.
+    /// openraft does not support the change, for example because it alters an existing member's
+    /// address.
     #[error("this membership change is not supported: remove the member and add it again")]
     Unsupported,
-    /// Leadership was lost on the way: look at the membership before trying again.
+    /// Leadership was lost during the change, so its outcome is unknown. Check the membership
+    /// before retrying.
     #[error("leadership was lost, the outcome of the membership change is unknown")]
     Unknown,
-    /// The first membership was written for other nodes than this one.
+    /// The cluster's initial membership does not include this node.
     #[error("this node is not one of the cluster's initial members")]
     NotAmongMembers,
     /// The node has stopped.

@@ -9,8 +9,8 @@ use crate::{
 use blockraft_primitives::{AppliedPosition, NodeId, node_number};
 use blockraft_storage::StorageError;
 
-/// Whether the log lacks the last entry that the application has persisted, and no interrupted
-/// installation explains that.
+/// Returns whether the log lacks the last entry that the application has persisted, unless an
+/// interrupted snapshot installation explains that.
 ///
 /// The application persists only entries that are durable in the log. Such a log has therefore lost
 /// its end, with an unknown number of acknowledged entries and votes.
@@ -58,8 +58,8 @@ pub fn needs_new_id(
     let cache = open_cache(log)?;
     let is_legacy_id = node_number(id) == id;
     let Some(last) = cache.last() else {
-        // A log with a vote was used under this id. Its member may be a voter already: a founder,
-        // or by a snapshot.
+        // A log with a vote was used under this id. Its member may be a voter already, as an
+        // initial member or through a snapshot.
         return Ok(is_legacy_id || cache.vote.is_none() || log.read_needed().is_some());
     };
     // Release 850412d kept the id of a member that had lost its log, and recorded the entries that
@@ -130,12 +130,12 @@ mod tests {
 
     #[test]
     fn log_that_lost_entries_requires_a_new_raft_id() {
-        let made = raft_id(3, 9).unwrap();
-        for id in [3, made] {
+        let generated_id = raft_id(3, 9).unwrap();
+        for id in [3, generated_id] {
             check(0, None, id, true);
             check(5, None, id, false);
         }
-        check(1, None, made, false);
+        check(1, None, generated_id, false);
         check(1, None, 3, true);
         check(5, Some(5), 3, true);
         check(5, Some(4), 3, false);

@@ -11,28 +11,30 @@
 //! # Invariants
 //!
 //! - An entry or a vote is acknowledged only after the log device has made it durable.
-//! - Writes to the log device are made by one thread, in the order in which Raft ordered them; a
+//! - One thread writes to the log device, in the order in which Raft issued the writes; a
 //!   vote never overtakes an append.
 //! - The application sees each entry once per process, in log order, on one worker thread. After a
-//!   restart the entries after [`Application::applied`] are replayed.
+//!   restart the entries after [`Application::applied`] are applied again.
 //! - A Raft id belongs to one log. A member whose log is new or has lost entries starts under a new
 //!   id ([`needs_new_id`]), so that no vote and no acknowledgement of an id is ever forgotten.
 //! - A member whose committed entries a leader contradicts neither acknowledges nor votes until a
 //!   majority confirms its log ([`RaftStatus::is_quarantined`]).
 //! - The log is purged only up to [`Application::persisted`], and never past the position of a
 //!   member that is catching up ([`StateTransfer`]).
-//! - The first failed write to the log device, and the first failed apply, end the node:
+//! - The first failed write to the log device, and the first failed apply, stop the node:
 //!   [`RaftNode::failed`] resolves, and nothing is acknowledged afterwards.
-//! - Votes and heartbeats, log replication, snapshots, the data plane and units of work use
+//! - Votes and heartbeats, log replication, snapshots, the data plane and work units use
 //!   separate connections: bulk traffic cannot delay a heartbeat.
-//! - Clock, tasks, threads and sockets come from `runtime.rs`, so that the simulator runs this very
-//!   code.
+//! - Clock, tasks, threads and sockets come from `runtime.rs`, so that the simulator runs the
+//!   production code.
 //! - The length of network input is checked before memory is allocated for it.
 //!
 //! # Terms
 //!
-//! *Entry*: one slot of the Raft log. *Proposal*: bytes on their way to becoming an entry.
-//! *Plane*: the purpose of a connection ([`Plane`]). *Barrier*: a read index that was applied here.
+//! *Entry*: one slot of the Raft log. *Proposal*: bytes submitted to the leader to become an entry.
+//! *Plane*: the traffic class of a connection ([`Plane`]). *Read barrier*: waiting until a
+//! confirmed read index is applied locally. *Log hold*: a member's request that others retain the
+//! log after a position.
 
 mod application;
 mod codec;

@@ -1,12 +1,13 @@
 //! The log store: openraft's storage contract over a [`LogDevice`].
 //!
-//! [`store::LogStore`] is what openraft's core writes to, [`writer`] is the one thread that touches
-//! the device, [`cache::LogCache`] is the recent part of the log in memory, and
-//! [`reader::LogReader`] is what replication and apply read.
+//! openraft's core writes to [`store::LogStore`], which passes the writes to the [`writer`] thread.
+//! [`cache::LogCache`] holds the recent part of the log in memory. Replication and the state
+//! machine read through [`reader::LogReader`].
 
 mod cache;
 mod device;
 mod discarded;
+mod disk_device;
 mod reader;
 mod store;
 mod writer;
@@ -16,4 +17,4 @@ pub use device::LogDevice;
 pub use discarded::logged_entries;
 #[cfg(test)]
 pub(crate) use store::open_cache_with_terms;
-pub(crate) use store::{LogStore, corrupt, open_cache, read_log_id};
+pub(crate) use store::{LogStore, open_cache, read_log_id};

@@ -56,7 +56,7 @@ pub(crate) fn status(before: &RaftStatus, now: &RaftStatus) {
     }
 }
 
-/// Whether a write to the log, or the state machine, makes no progress.
+/// Records whether the log writer or the state machine is stalled.
 pub(crate) fn stalled(is_stalled: bool) {
     metrics::gauge!("blockraft_raft_stalled").set(f64::from(is_stalled));
 }
@@ -67,12 +67,13 @@ pub(crate) fn round_trip(peer: u64, elapsed: Duration) {
         .record(elapsed);
 }
 
-/// Whether all connections to other members are encrypted.
+/// Records whether TLS is required on all connections to other members.
 pub(crate) fn tls_required(is_required: bool) {
     metrics::gauge!("blockraft_network_tls").set(if is_required { 1.0 } else { 0.0 });
 }
 
-/// The end of this member's certificate, seconds since 1970, and whether peers accept it now.
+/// Records the expiry of this member's certificate, as a Unix timestamp, and whether peers accept
+/// it now.
 pub(crate) fn certificate(expires: i64, is_valid: bool) {
     metrics::gauge!("blockraft_network_certificate_expiry_timestamp_seconds").set(expires as f64);
     metrics::gauge!("blockraft_network_certificate_valid").set(f64::from(is_valid));

@@ -37,7 +37,8 @@ use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 use tokio::sync::{Mutex, watch as tokio_watch};
 use tokio_util::task::TaskTracker;
 
-/// One member's Raft; cheap to clone. It runs until [`Self::shutdown`], or until it fails.
+/// A handle to one member's Raft instance; cheap to clone. It runs until [`Self::shutdown`], or
+/// until it fails.
 #[derive(Clone)]
 pub struct RaftNode {
     raft: Raft<TypeConfig, StateMachine>,
@@ -46,9 +47,10 @@ pub struct RaftNode {
     contact: Arc<Contact>,
     probes: Arc<Probes>,
     quarantine: Arc<Quarantine>,
-    /// The lock for changes of the membership, which take two steps.
+    /// Serialises membership changes, which take two steps.
     change: Arc<Mutex<()>>,
-    /// Has a token for each read barrier that is under way; the network looks at it.
+    /// Holds a token for each read barrier in progress. The network client defers no commit
+    /// notification meanwhile.
     barriers: TaskTracker,
     commits: Arc<CommitAnnouncer>,
     log_cache: Arc<parking_lot::Mutex<LogCache>>,
@@ -81,10 +83,10 @@ impl RaftNode {
         let failure = Failure::default();
         let store = {
             let log = Arc::clone(&log);
-            let owner = spawner.clone();
+            let store_spawner = spawner.clone();
             let failure = failure.clone();
             let flushes_in_place = config.flushes_in_place;
-            let open = move || LogStore::open(log, owner, failure, flushes_in_place);
+            let open = move || LogStore::open(log, store_spawner, failure, flushes_in_place);
             let opened = runtime::run_blocking(&spawner.tasks, open);
             opened.await.map_err(|error| RaftError::Stopped(error.to_string()))??
         };
@@ -124,8 +126,8 @@ impl RaftNode {
                     OpenraftError::Fatal(error) => failure.or(error),
                 }
             })?;
-        // Answered when openraft has published the state that it starts with: the first status is a
-        // true one.
+        // This call returns once openraft has published its initial state, so the first status is
+        // accurate.
         raft.is_initialized().await.map_err(|error| failure.or(error))?;
         let contact = Arc::new(Contact::new());
         let probes = Arc::new(Probes::new(transport.clone()));
@@ -196,18 +198,27 @@ impl RaftNode {
         Ok(node)
     }
 
-    /// The handler for the transport: Raft's own planes, and `data` for the data plane.
-    pub fn handler(&self, data: Arc<dyn Handler>) -> Arc<dyn Handler> {
+    /// Returns the request handler for the transport. It serves Raft's planes, and forwards the
+    /// data and execution planes to `application_handler`.
+    pub fn handler(&self, application_handler: Arc<dyn Handler>) -> Arc<dyn Handler> {
         let snapshots = Arc::clone(&self.snapshots);
         let contact = Arc::clone(&self.contact);
         let probes = Arc::clone(&self.probes);
         let raft = self.raft.clone();
         let quarantine = Arc::clone(&self.quarantine);
-        Arc::new(RaftHandler { raft, snapshots, contact, probes, quarantine, data })
+        Arc::new(RaftHandler {
+            raft,
+            snapshots,
+            contact,
+            probes,
+            quarantine,
+            data: application_handler,
+        })
     }
 
-    /// Forms a cluster of `members`, all voters. One of them calls it; the others get the log from
-    /// the leader that it elects with them. On a node that has a log already it does nothing.
+    /// Bootstraps a cluster in which all `members` are voters. Only one of them calls it; the
+    /// others receive the log from the elected leader. It does nothing on a node that already has a
+    /// log.
     pub async fn initialize(
         &self,
         members: BTreeMap<NodeId, Member>,
@@ -224,7 +235,7 @@ impl RaftNode {
         }
     }
 
-    /// This node's view of the cluster, now and whenever it changes.
+    /// Subscribes to this node's view of the cluster.
     pub fn status(&self) -> tokio_watch::Receiver<RaftStatus> {
         self.status.clone()
     }
@@ -242,31 +253,33 @@ impl RaftNode {
         self.quarantine.set_relations(relations);
     }
 
-    /// Returns the time since each other member was last heard from. A leader hears from all
-    /// members, any other node only from its leader.
+    /// Returns the time since the last message from each peer. A leader reports all members, and
+    /// any other node only its leader.
     pub fn silences(&self) -> BTreeMap<NodeId, Duration> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let Some(heard) = &metrics.heartbeat else {
+        let Some(heartbeats) = &metrics.heartbeat else {
             let leader = metrics.current_leader.filter(|leader| *leader != metrics.id);
             return leader.map(|leader| (leader, self.contact.silence())).into_iter().collect();
         };
-        let others = heard.iter().filter(|(id, _)| **id != metrics.id);
+        let others = heartbeats.iter().filter(|(id, _)| **id != metrics.id);
         others.filter_map(|(id, at)| Some((*id, Instant::elapsed(at.as_deref()?)))).collect()
     }
 
-    /// The handle by which the application learns that it must pull the state, and hands it over.
+    /// Returns the handle through which the application learns that it must pull the state, and
+    /// delivers that state.
     pub fn state_transfer(&self) -> StateTransfer {
         self.snapshots.transfer.clone()
     }
 
-    /// Resolves when Raft has failed: the process should end, another node leads.
+    /// Waits until Raft has failed, and returns the error. The process should then exit, so that
+    /// another node leads.
     pub async fn failed(&self) -> Arc<RaftError> {
         self.failure.reported().await
     }
 
-    /// Stops Raft and waits until it has. Proposals that are on their way end as unknown.
-    /// Leadership is not handed over: see [`Self::transfer_leadership`].
+    /// Stops Raft and waits until it has. Pending proposals end with an unknown outcome. Leadership
+    /// is not transferred: see [`Self::transfer_leadership`].
     pub async fn shutdown(&self) -> Result<(), RaftError> {
         let stopped = self.raft.try_shutdown().await;
         stopped.map_err(|error| RaftError::Stopped(error.to_string()))

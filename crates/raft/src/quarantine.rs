@@ -1,5 +1,5 @@
-//! Runs the [quarantine](blockraft_membership::Quarantine) on openraft's log and messages.
-//! [`review`] stores it and polls the voters.
+//! Applies the [quarantine rules](blockraft_membership::Quarantine) to openraft's log and messages.
+//! [`review_task`] persists the quarantine and polls the voters.
 
 mod review;
 
@@ -25,10 +25,10 @@ use tokio::sync::Notify;
 #[derive(Debug)]
 pub(crate) struct Quarantine {
     log: Arc<Mutex<LogCache>>,
-    /// The application's position at the start. The log's commit mark may be behind it.
+    /// The application's applied position at startup. The log's commit mark may be behind it.
     applied_at_start: Option<LogId>,
     state: Mutex<State>,
-    /// Wakes the [`Review`].
+    /// Wakes the [`Review`] when this member enters the quarantine.
     entered: Notify,
 }
 
@@ -79,7 +79,7 @@ impl Quarantine {
         self.state.lock().may_vote_for(candidate)
     }
 
-    /// Compares another member's fingerprint with this log.
+    /// Compares a peer's log fingerprint, a sample of its committed entry ids, with the local log.
     pub(crate) fn compare(&self, fingerprint: &[EntryId]) -> LogMatch {
         self.log().compare(fingerprint)
     }
@@ -197,16 +197,16 @@ mod tests {
     fn raft_log_divergence_check_accepts_only_stored_entries_or_valid_continuations() {
         let member = member();
         let id = |term, index| EntryId { term, index };
-        let own = member.fingerprint();
-        assert_eq!(own, [id(2, 4), id(4, 5), id(4, 6)]);
-        assert_eq!(member.compare(&own), LogMatch::Agrees);
+        let fingerprint = member.fingerprint();
+        assert_eq!(fingerprint, [id(2, 4), id(4, 5), id(4, 6)]);
+        assert_eq!(member.compare(&fingerprint), LogMatch::Agrees);
         assert_eq!(member.compare(&[id(2, 3), id(4, 4), id(4, 6)]), LogMatch::Contradicts);
         assert_eq!(member.compare(&[id(2, 9)]), LogMatch::Contradicts);
         assert_eq!(member.compare(&[id(4, 9)]), LogMatch::Agrees);
         assert_eq!(member.compare(&[id(4, 6), id(5, 7)]), LogMatch::Agrees, "7 is uncommitted");
         assert_eq!(member.compare(&[id(4, 5), id(5, 6)]), LogMatch::Contradicts);
         // These bytes travel between members.
-        assert_eq!(hex::encode(encode(&own)), "03020404050406");
+        assert_eq!(hex::encode(encode(&fingerprint)), "03020404050406");
         let responses = [LogMatch::Agrees, LogMatch::Contradicts, LogMatch::Purged];
         assert_eq!(hex::encode(encode(&responses)), "000102");
     }

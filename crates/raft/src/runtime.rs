@@ -15,8 +15,8 @@ pub(crate) use {
     tokio::time::{timeout, timeout_at},
 };
 
-/// Shows whether a worker thread is at a job, and at which: its count of begun and ended jobs is
-/// odd during one.
+/// Tracks whether a worker thread is busy, and with which job. The counter is incremented at the
+/// start and at the end of each job, so it is odd during one.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Activity(Arc<AtomicU64>);
 
@@ -26,8 +26,8 @@ impl Activity {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// A number that is the same for as long as the worker is at the same job; `None` while it
-    /// waits for one.
+    /// Returns a number that identifies the worker's current job, or `None` while the worker is
+    /// idle.
     pub(crate) fn job(&self) -> Option<u64> {
         Some(self.0.load(Ordering::Relaxed)).filter(|count| count % 2 == 1)
     }
@@ -47,11 +47,10 @@ pub(crate) mod system {
     use tokio::sync::mpsc;
     use tokio_util::task::TaskTracker;
 
-    /// Silence on a connection after which the system probes the peer, and the time between its
-    /// probes.
+    /// The idle time before the first TCP keepalive probe, and the interval between probes.
     const KEEPALIVE: Duration = Duration::from_secs(10);
 
-    /// Sets the options of a connection between members.
+    /// Sets `TCP_NODELAY` and keepalive on a connection between members.
     pub(crate) fn configure(stream: &TcpStream) -> io::Result<()> {
         // Requests are small and a caller waits for each.
         stream.set_nodelay(true)?;
@@ -61,7 +60,7 @@ pub(crate) mod system {
         SockRef::from(stream).set_tcp_keepalive(&keepalive)
     }
 
-    /// Starts a task.
+    /// Spawns an async task that `tasks` tracks.
     pub(crate) fn spawn(tasks: &TaskTracker, task: impl Future<Output = ()> + Send + 'static) {
         tasks.spawn(task);
     }
@@ -90,12 +89,12 @@ pub(crate) mod system {
         mut step: impl FnMut(J, &mut mpsc::Receiver<J>) -> ControlFlow<()> + Send + 'static,
     ) -> Activity {
         let activity = Activity::default();
-        let own = activity.clone();
+        let worker_activity = activity.clone();
         tasks.spawn_blocking(move || {
             while let Some(job) = jobs.blocking_recv() {
-                own.toggle();
+                worker_activity.toggle();
                 let flow = step(job, &mut jobs);
-                own.toggle();
+                worker_activity.toggle();
                 if flow.is_break() {
                     return;
                 }

@@ -1,7 +1,7 @@
 //! openraft's state machine contract over an [`Application`].
 //!
-//! Applying and installing happen on one worker thread, in order, off the async runtime. The queue
-//! to it holds one piece of work: openraft waits, and what it reads ahead stays bounded.
+//! Applying and installing happen on one worker thread, in order, off the async runtime. Its queue
+//! holds one job, so openraft waits and its read-ahead stays bounded.
 
 use crate::{
     Application, ApplicationError, AppliedEntry, LogDevice, Output, Payload, PulledState,
@@ -29,13 +29,14 @@ use tokio::sync::{mpsc, oneshot};
 /// The data of an openraft snapshot.
 #[derive(Debug)]
 pub(crate) enum SnapshotData {
-    /// No content: the database is the snapshot, and any of these members serves it.
+    /// A snapshot without content: the database is the snapshot, and any of these members can serve
+    /// it.
     Position { members: Vec<(NodeId, String)> },
     /// State that this member has pulled.
     Pulled(PulledState),
 }
 
-/// The state machine as openraft sees it.
+/// Adapts an [`Application`] to openraft's state machine trait.
 pub(crate) struct StateMachine {
     application: Arc<dyn Application>,
     log: Arc<dyn LogDevice>,
@@ -59,7 +60,7 @@ enum Work {
 }
 
 impl StateMachine {
-    /// Starts the worker. It ends when the state machine is dropped.
+    /// Starts the worker thread, which exits when the state machine is dropped.
     pub(crate) fn start(
         application: Arc<dyn Application>,
         log: Arc<dyn LogDevice>,
@@ -102,9 +103,9 @@ struct Worker {
 }
 
 impl Worker {
-    /// Does one piece of work. Breaks after a failure.
+    /// Performs one job. Returns `Break` after a failure.
     fn step(&self, work: Work) -> ControlFlow<()> {
-        // The caller may have gone; the work is done all the same.
+        // The job is performed even if the caller has dropped its receiver.
         let failed = match work {
             Work::Apply { entries, done } => {
                 let applied = self.apply(entries);
@@ -135,11 +136,11 @@ impl Worker {
 
     fn apply(&self, entries: Vec<AppliedEntry>) -> io::Result<Vec<Output>> {
         let count = entries.len();
-        let started = Instant::now();
+        let started_at = Instant::now();
         let responses =
             self.application.apply(entries).map_err(|error| fail(&self.failure, error))?;
         assert_eq!(responses.len(), count, "the application answers every entry");
-        metric::applied(started.elapsed(), count);
+        metric::applied(started_at.elapsed(), count);
         Ok(responses)
     }
 }

@@ -1,10 +1,10 @@
 //! State transfer for a member that cannot catch up from the log. See `docs/internals/transfer.md`.
 //!
-//! The application's database is the snapshot. The leader only sends an [`offer`]; the [`receiver`]
-//! has the application pull the state from any member, and [`retention`] keeps the log for it
-//! meanwhile.
+//! The application's database is the snapshot. The leader only sends a [`snapshot_offer`]; the
+//! [`receiver`] has the application pull the state from any member, and [`log_retention`] retains
+//! the log for it meanwhile.
 //!
-//! **Invariant:** an offer is answered with success only by a member that has applied the offered
+//! **Invariant:** a member responds to an offer with success only if it has applied the offered
 //! position. openraft counts that response towards quorums.
 
 pub(crate) mod offer;
@@ -21,26 +21,27 @@ use std::collections::BTreeMap;
 pub enum TransferStatus {
     /// The member is pulling the state.
     Running {
-        /// The estimated part that is done.
+        /// The estimated progress, in percent.
         percent: u8,
-        /// The estimated time to the end, once there is a rate.
+        /// The estimated remaining time, once a transfer rate has been measured.
         seconds_left: Option<u64>,
     },
-    /// It is excluded because of its program ([`crate::Transport::set_excluded`]).
+    /// The member is excluded because its release is too old ([`crate::Transport::set_excluded`]).
     NeedsUpgrade,
-    /// Its disk has no room for the state. On the wire this is `Running` with a flag behind it.
+    /// The member's disk has no room for the state. On the wire this is `Running` followed by a
+    /// flag.
     WaitsForSpace {
-        /// The estimated part that is done.
+        /// The estimated progress, in percent.
         percent: u8,
     },
 }
 
-/// The transfers that this member knows of: its own, and on a leader those of its followers.
+/// The status of each known state transfer: the local one, and on a leader those of its followers.
 #[derive(Debug, Default)]
 pub(crate) struct Transfers(Mutex<BTreeMap<NodeId, TransferStatus>>);
 
 impl Transfers {
-    /// Records the status of a member, or that it has no transfer.
+    /// Records the status of a member's state transfer; `None` removes it.
     pub(crate) fn set(&self, id: NodeId, status: Option<TransferStatus>) {
         match status {
             Some(status) => self.0.lock().insert(id, status),

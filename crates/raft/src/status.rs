@@ -15,34 +15,36 @@ const PATIENCE: Duration = Duration::from_secs(3);
 /// A member's view of the cluster, published whenever it changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RaftStatus {
-    /// This node.
+    /// This node's Raft id.
     pub id: NodeId,
     /// This node's role in the current term.
     pub role: Role,
-    /// The present term.
+    /// The current Raft term.
     pub term: u64,
     /// The leader, as far as this node knows.
     pub leader: Option<NodeId>,
-    /// Whether contact was lost for a while: a leader's with a quorum, so that its proposals may
-    /// never be committed, or a follower's with the leader, so that it may lack committed entries.
+    /// Whether this node has lost contact with the cluster for several seconds. A leader has lost
+    /// its quorum, so its proposals may never be committed. A follower has lost its leader, so it
+    /// may lack committed entries.
     pub is_cut_off: bool,
-    /// The last entry in this node's log.
+    /// The index of the last entry in this node's log.
     pub last_log_index: Option<u64>,
-    /// The last entry that this node knows to be committed.
+    /// The index of the last entry that this node knows to be committed.
     pub committed_index: Option<u64>,
-    /// The last entry that was applied here.
+    /// The index of the last entry that this node has applied.
     pub applied_index: Option<u64>,
-    /// The last entry dropped from the log.
+    /// The index of the last entry purged from the log.
     pub purged_index: Option<u64>,
     /// All members, ordered by id.
     pub members: Vec<MemberStatus>,
-    /// Members that need more than the log has: this node, or on a leader its followers.
+    /// The state transfers of members that cannot catch up from the log: this node's, or on a
+    /// leader its followers'.
     pub transfers: BTreeMap<NodeId, TransferStatus>,
-    /// A change of the membership has taken the first of its two steps.
+    /// Whether a membership change is in its joint configuration, the first of its two steps.
     pub is_changing: bool,
     /// The last change of the leader that this node saw.
     pub leader_change: Option<LeaderChange>,
-    /// The work of this node that has made no progress for seconds.
+    /// The local worker that has made no progress for several seconds, if any.
     pub stall: Option<Stall>,
     /// Whether a leader has contradicted this node's committed entries, and no majority has
     /// confirmed them since. The node then neither acknowledges entries nor votes.
@@ -53,7 +55,7 @@ pub struct RaftStatus {
     pub stopped: Option<String>,
 }
 
-/// A node's part in the present term.
+/// A node's Raft role in the current term.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Role {
     /// Receives the log and does not vote.
@@ -63,21 +65,21 @@ pub enum Role {
     Follower,
     /// Stands for election.
     Candidate,
-    /// Leads.
+    /// Accepts proposals and replicates the log.
     Leader,
-    /// Stopped.
+    /// Raft has shut down on this node.
     Stopped,
 }
 
-/// Work that makes no progress. Its text is for an operator.
+/// The worker thread that has stalled. The error text is meant for operators.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Stall {
-    /// A write to the log does not return.
+    /// A write to the log has not completed for several seconds.
     #[error(
         "this member's disk hangs or is full: a write to the raft log has not finished for seconds"
     )]
     Log,
-    /// The state machine does not return.
+    /// The state machine has been applying the same entries for several seconds.
     #[error(
         "this member has applied no entry for seconds: the disk of its state hangs, or the machine is overloaded"
     )]
@@ -89,11 +91,11 @@ pub enum Stall {
 pub struct LeaderChange {
     /// The new leader's term.
     pub term: u64,
-    /// The leader before; `None` for the first one since this node started.
+    /// The previous leader; `None` for the first one since this node started.
     pub from: Option<NodeId>,
     /// The new leader.
     pub to: NodeId,
-    /// How long no leader was heard before.
+    /// The time without a message from any leader before this change.
     pub silence: Duration,
 }
 
@@ -109,15 +111,15 @@ impl RaftStatus {
         MembershipView { id, term, leader, last_log_index, is_changing, members }
     }
 
-    /// The status from openraft's metrics and the time since a leader's last message.
+    /// Builds the status from openraft's metrics and the time since a leader's last message.
     pub(crate) fn from_metrics(metrics: &RaftMetrics<TypeConfig>, silence: Duration) -> Self {
         let index = |id: &Option<crate::types::LogId>| id.as_ref().map(|id| id.index);
         let membership = metrics.membership_config.membership();
         let voters: Vec<NodeId> = membership.voter_ids().collect();
-        let leads = metrics.state == ServerState::Leader;
-        let answered = metrics.last_quorum_acked.as_deref();
-        let is_cut_off = if leads {
-            voters.len() > 1 && answered.is_some_and(|at| Instant::elapsed(at) > PATIENCE)
+        let is_leader = metrics.state == ServerState::Leader;
+        let quorum_acked_at = metrics.last_quorum_acked.as_deref();
+        let is_cut_off = if is_leader {
+            voters.len() > 1 && quorum_acked_at.is_some_and(|at| Instant::elapsed(at) > PATIENCE)
         } else {
             silence > PATIENCE
         };
@@ -128,13 +130,13 @@ impl RaftStatus {
                 member: member.clone(),
                 voter: voters.contains(id),
                 matched_index: match &metrics.replication {
-                    Some(_) if leads && *id == metrics.id => metrics.last_log_index,
+                    Some(_) if is_leader && *id == metrics.id => metrics.last_log_index,
                     Some(progress) => progress.get(id).and_then(index),
                     None => None,
                 },
-                answers: metrics.heartbeat.as_ref().map(|heard| {
-                    let last = heard.get(id).and_then(Option::as_ref);
-                    // A new leader has not heard from all members yet.
+                answers: metrics.heartbeat.as_ref().map(|heartbeats| {
+                    let last = heartbeats.get(id).and_then(Option::as_ref);
+                    // A new leader has no response from some members yet.
                     let silence = last.map_or(silence, |at| at.elapsed());
                     *id == metrics.id || silence <= PATIENCE
                 }),

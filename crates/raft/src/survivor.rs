@@ -1,11 +1,12 @@
-//! Forcing a single-member cluster: for the last member of a cluster that has permanently lost its
-//! majority, or the first member of a cluster that starts from a snapshot.
+//! Cluster recovery: inspects the log of a stopped member, and forces a single-member cluster. This
+//! serves the last member of a cluster that has permanently lost its majority, or the first member
+//! of a cluster that starts from a snapshot.
 
 use crate::{
     Member,
-    codec::{decode, decode_entry, encode, encode_entry},
+    codec::{corrupt, decode, decode_entry, encode, encode_entry},
     config::APPLY_BYTES_MAX,
-    log::{LogDevice, corrupt, open_cache},
+    log::{LogDevice, open_cache},
     skip_lost_entries,
     types::{Entry, EntryPayload, LogId, StoredMembership, Vote, log_id, position},
 };
@@ -16,18 +17,18 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The last entry and the membership of a stopped member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Survivor {
-    /// The last entry of its log. Among several survivors, the one with the greatest position has
-    /// the most complete log.
+    /// The position of the last entry in the member's log. Among several survivors, the one with
+    /// the greatest position has the most complete log.
     pub last: LogPosition,
-    /// The members of its cluster.
+    /// The cluster's members, according to the newest membership that this member has.
     pub members: BTreeMap<NodeId, Member>,
-    /// The members that vote.
+    /// The ids of the voters among the members.
     pub voters: BTreeSet<NodeId>,
 }
 
 /// Inspects the log of a stopped member. `applied` is the position of its state machine.
 pub fn survey(log: &dyn LogDevice, applied: &AppliedPosition) -> Result<Survivor, StorageError> {
-    // A snapshot may have been installed, and the log not yet been cut.
+    // A snapshot may have been installed before the log was purged.
     let last = open_cache(log)?.last().as_ref().map(position).max(applied.position);
     let mut membership = StoredMembership::default();
     if !applied.membership.is_empty() {
@@ -61,17 +62,17 @@ pub fn members_at(applied: &AppliedPosition) -> Result<BTreeMap<NodeId, Member>,
     Ok(membership.membership().nodes().map(|(id, member)| (*id, member.clone())).collect())
 }
 
-/// Returns all members that appear in the log, and whether the log reaches back to the founding of
-/// the cluster.
+/// Returns all members that appear in the log, and whether the log reaches back to the cluster's
+/// bootstrap.
 pub fn members_ever(log: &dyn LogDevice) -> Result<(BTreeSet<NodeId>, bool), StorageError> {
-    let mut ever = BTreeSet::new();
+    let mut member_ids = BTreeSet::new();
     for found in memberships(log)? {
-        ever.extend(found.membership().nodes().map(|(id, _)| *id));
+        member_ids.extend(found.membership().nodes().map(|(id, _)| *id));
     }
-    Ok((ever, log.bounds()?.first == Some(0)))
+    Ok((member_ids, log.bounds()?.first == Some(0)))
 }
 
-/// Every membership in a log, oldest first.
+/// Returns every membership in the log, oldest first.
 fn memberships(log: &dyn LogDevice) -> Result<Vec<StoredMembership>, StorageError> {
     let bounds = log.bounds()?;
     let (mut next, end) = match (bounds.first, bounds.last) {
@@ -94,9 +95,9 @@ fn memberships(log: &dyn LogDevice) -> Result<Vec<StoredMembership>, StorageErro
     Ok(memberships)
 }
 
-/// Makes a stopped member the only one of its cluster. Its whole log is committed when it starts,
-/// including entries that the lost members had not acknowledged; entries that only they had are
-/// lost. They must never contact it again.
+/// Rewrites the log of a stopped member so that it is the only member of its cluster. Its whole log
+/// is committed when it starts, including entries that the lost members had not acknowledged;
+/// entries that only they had are lost. They must never contact it again.
 pub fn go_alone(
     log: &dyn LogDevice,
     applied: &AppliedPosition,
@@ -114,7 +115,7 @@ pub fn go_alone(
     }
     let voted = cache.vote.map_or(0, |vote| vote.leader_id.term);
     let term = voted.max(last.map_or(0, |last| last.term)) + 1;
-    // As if it had been elected and had proposed to leave the others out.
+    // The log is written as if this member had been elected and had proposed to remove the others.
     log.save_vote(&encode(&Vote::new(term, id)))?;
     let voters = vec![BTreeSet::from([id])];
     let membership = openraft::Membership::new(voters, BTreeMap::from([(id, member)]))
@@ -136,7 +137,8 @@ mod tests {
         LogPosition { term, leader: 0, index }
     }
 
-    /// Goes alone with a log of this number of blank entries of term 1, and returns the log.
+    /// Forces a single-member cluster on a log of `entries` blank entries of term 1. Returns the
+    /// log's first index and its summary.
     fn alone(entries: u64, applied: Option<LogPosition>) -> (Option<u64>, Survivor) {
         let log = MemoryLog::default();
         for index in 0..entries {
@@ -158,7 +160,7 @@ mod tests {
             (Some(first), Survivor { last: position(term, index), members, voters })
         };
         assert_eq!(alone(5, Some(position(1, 3))), expected(0, 2, 5));
-        // A snapshot was installed, and the log not yet cut.
+        // A snapshot was installed, but the log was not purged yet.
         assert_eq!(alone(5, Some(position(3, 100))), expected(101, 4, 101));
         assert_eq!(alone(0, Some(position(3, 100))), expected(101, 4, 101));
         assert_eq!(alone(0, None), expected(0, 1, 0));

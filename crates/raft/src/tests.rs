@@ -1,5 +1,5 @@
-//! Tests over whole members: openraft's own suite, clusters over loopback and in a simulator,
-//! hostile connections.
+//! Tests of whole members: openraft's storage suite, clusters over loopback and in a simulator, and
+//! malformed network input.
 
 mod cluster;
 mod harness;

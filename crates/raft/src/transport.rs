@@ -1,15 +1,18 @@
 //! Node-to-node transport: framed TCP with many requests in flight.
 //!
 //! A connection serves one [`Plane`] in one direction: the dialling side sends requests, the
-//! accepting side answers them. It opens with a [`hello`] each way, then carries [`frame`]s.
-//! [`link`] is the dialling side (one task for each peer and plane, connects on demand), [`server`]
-//! the accepting side. [`secure`] is TLS between them, with the [`credentials`] of this member.
-//! [`resolver`] looks up host names.
+//! accepting side responds. It opens with a [`handshake`], then carries [`frame`]s.
+//! [`outbound_link`] is the dialling side (one task for each peer and plane, connects on demand),
+//! [`server`] the accepting side. [`tls`] encrypts the connection, with the [`credentials`] of this
+//! member. [`dns_resolver`] looks up host names.
 
 mod authority;
 mod client;
+mod config;
 mod credentials;
+mod error;
 mod frame;
+mod handshake_error;
 mod hello;
 mod link;
 mod outages;
@@ -17,9 +20,12 @@ mod resolver;
 mod secure;
 mod server;
 
-pub use client::{Transport, TransportConfig, TransportError};
+pub use client::Transport;
+pub use config::TransportConfig;
 pub use credentials::TlsOptions;
-pub use hello::{PROTOCOL_VERSION, Plane, Rejection};
+pub use error::TransportError;
+pub use handshake_error::Rejection;
+pub use hello::{PROTOCOL_VERSION, Plane};
 pub use resolver::Resolver;
 pub use secure::Security;
 pub use server::{Handler, HandlerError};
@@ -30,10 +36,10 @@ use std::{future::Future, sync::Arc};
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-/// The owner of this crate's tasks and threads. The node waits for them.
+/// Spawns and tracks tasks and threads, so that the node can stop them and wait for them.
 #[derive(Clone, Debug, Default)]
 pub struct Spawner {
-    /// Every task and blocking thread is spawned on it, from within the runtime.
+    /// The tracker on which every task and blocking thread is spawned, from within the runtime.
     pub tasks: TaskTracker,
     /// Cancelled when the node stops: connections close, the transport's tasks end.
     pub stop: CancellationToken,
@@ -42,8 +48,8 @@ pub struct Spawner {
 }
 
 impl Spawner {
-    /// Runs a task that the node needs until it stops. If it ends earlier, by a panic or otherwise,
-    /// [`Self::ended`] completes.
+    /// Spawns a task that must run until the node stops. If it exits earlier, by a panic or
+    /// otherwise, [`Self::ended`] completes.
     pub fn spawn_critical(
         &self,
         name: &'static str,
@@ -68,7 +74,7 @@ impl Spawner {
         Guard { name, lasts: false, spawner: self.clone() }
     }
 
-    /// Completes with the name of a critical task when it ends prematurely.
+    /// Waits until a critical task exits prematurely, and returns its name.
     pub async fn ended(&self) -> &'static str {
         let mut ended = self.ended.subscribe();
         let name = ended.wait_for(Option::is_some).await.expect("the sender is part of self");
@@ -76,7 +82,7 @@ impl Spawner {
     }
 }
 
-/// Reports the end of a task when it is dropped. See [`Spawner::guard`].
+/// A drop guard that reports a task's panic or premature exit. See [`Spawner::guard`].
 #[derive(Debug)]
 pub struct Guard {
     name: &'static str,

@@ -10,7 +10,7 @@ use std::fmt;
 use crate::Output;
 
 openraft::declare_raft_types!(
-    /// openraft as BlockRaFT uses it: one leader a term, opaque entries.
+    /// BlockRaFT's openraft type configuration: one leader per term, and opaque entries.
     pub(crate) TypeConfig:
         D = EntryData,
         R = Output,
@@ -53,7 +53,7 @@ pub(crate) fn position(id: &LogId) -> LogPosition {
     LogPosition { term: **id.committed_leader_id(), leader: 0, index: id.index }
 }
 
-/// The inverse of [`position`].
+/// Converts a log position into openraft's log id.
 pub(crate) fn log_id(position: &LogPosition) -> LogId {
     LogId::new(CommittedLeaderId::new(position.term), position.index)
 }

@@ -36,7 +36,7 @@ pub fn precheck(
     Ok(pool.precheck(transactions, |sender| accounts[&sender], is_contract, &rules))
 }
 
-/// Reads what the pool needs to admit a committed batch.
+/// Reads the sender accounts and the rules that the pool needs to admit a committed batch.
 pub(crate) fn prepare(chain: &impl ChainView, batch: AdmitBatch) -> Result<PoolUpdate, StateError> {
     let accounts = senders_of(&head_state(chain)?, batch.transactions.iter())?;
     Ok(PoolUpdate::Admit { batch, accounts, rules: Box::new(admission_rules(chain)) })
@@ -80,8 +80,9 @@ fn senders_of<'a>(
     accounts.reserve(transactions.size_hint().1.unwrap_or(0));
     let mut senders: Vec<_> = transactions.map(|tx| tx.signer()).collect();
     senders.retain(|sender| accounts.insert(*sender, Account::default()).is_none());
-    let stored = senders.iter().zip(state.accounts(&senders)?);
-    stored.for_each(|(sender, account)| _ = accounts.insert(*sender, account.unwrap_or_default()));
+    for (sender, account) in senders.iter().zip(state.accounts(&senders)?) {
+        accounts.insert(*sender, account.unwrap_or_default());
+    }
     Ok(accounts)
 }
 

@@ -62,17 +62,21 @@ pub(crate) fn is_child(header: &Header, parent: &Sealed<Header>) -> bool {
     header.parent_hash == parent.hash() && header.number == parent.number + 1
 }
 
-/// Returns the first header field that violates the settings or the fork rules.
-fn wrong_field(settings: &Settings, parent: &Sealed<Header>, got: &Header) -> Option<&'static str> {
-    let options = settings.at(got.number);
+/// Returns the first header field that violates the settings or the hardfork's rules.
+fn wrong_field(
+    settings: &Settings,
+    parent: &Sealed<Header>,
+    actual: &Header,
+) -> Option<&'static str> {
+    let options = settings.at(actual.number);
     let attributes = BlockAttributes {
-        timestamp: got.timestamp,
+        timestamp: actual.timestamp,
         gas_limit: options.gas_limit.unwrap_or(parent.gas_limit),
         gasless: options.gasless,
         ..BlockAttributes::default()
     };
     let expected = next_header(settings.spec(), parent, &attributes);
-    let fork_fields = |header: &Header| {
+    let hardfork_fields = |header: &Header| {
         [
             header.withdrawals_root.is_some(),
             header.blob_gas_used.is_some(),
@@ -82,15 +86,15 @@ fn wrong_field(settings: &Settings, parent: &Sealed<Header>, got: &Header) -> Op
             header.slot_number.is_some(),
         ]
     };
-    // Unless a setting names the recipient, the leader's flag may.
-    let recipient = settings.set_at(got.number).fee_recipient;
+    // If no setting specifies the fee recipient, the leader's flag may choose any.
+    let recipient = settings.set_at(actual.number).fee_recipient;
     let checks = [
-        ("timestamp", got.timestamp >= parent.timestamp),
-        ("set of header fields", fork_fields(got) == fork_fields(&expected)),
-        ("gas limit", got.gas_limit == expected.gas_limit),
-        ("base fee", got.base_fee_per_gas == expected.base_fee_per_gas),
-        ("excess blob gas", got.excess_blob_gas == expected.excess_blob_gas),
-        ("fee recipient", recipient.is_none_or(|recipient| got.beneficiary == recipient)),
+        ("timestamp", actual.timestamp >= parent.timestamp),
+        ("set of header fields", hardfork_fields(actual) == hardfork_fields(&expected)),
+        ("gas limit", actual.gas_limit == expected.gas_limit),
+        ("base fee", actual.base_fee_per_gas == expected.base_fee_per_gas),
+        ("excess blob gas", actual.excess_blob_gas == expected.excess_blob_gas),
+        ("fee recipient", recipient.is_none_or(|recipient| actual.beneficiary == recipient)),
     ];
     checks.into_iter().find(|(_, holds)| !holds).map(|(field, _)| field)
 }

@@ -1,4 +1,5 @@
-//! The commands of test methods: account edits, time, mining on demand, snapshots and reverts.
+//! Applies the commands of test RPC methods on a development chain: account edits, time, mining on
+//! demand, snapshots and reverts.
 
 use crate::{
     ChainView, Restart, Step, Unwind, Update, settings,
@@ -14,12 +15,12 @@ use blockraft_primitives::{
 };
 use std::sync::Arc;
 
-/// The head and the requests of test methods, as of one log index.
+/// The chain head and the pending mining request of a development chain, read at one log index.
 #[derive(Debug)]
 pub struct Tip {
-    /// The head.
+    /// The header of the head block.
     pub header: Arc<Sealed<Header>>,
-    /// The number of blocks that clients have asked to be mined immediately.
+    /// The number of blocks that clients have requested to be mined immediately.
     pub requested_blocks: u64,
     /// The log index of the last command of a test method. It increases even if the head returns to
     /// the same block.
@@ -42,24 +43,26 @@ fn requested_blocks(controls: &Controls) -> u64 {
     controls.requested.map_or(0, |requested| requested.count)
 }
 
-/// Returns the refusal of a command that would unwind below the retained history.
+/// Returns the reason to refuse a development command if it would unwind below the retained
+/// history.
 ///
-/// The history is the leader's, which the command carries, so all members decide alike whatever
-/// they have pruned.
+/// The command carries the leader's history window, so all members make the same decision,
+/// regardless of what they have pruned.
 pub fn unwind_refusal(chain: &impl ChainView, command: &DevelopmentCommand) -> Option<String> {
     let (command, oldest) = without_history(chain, command);
     let head = chain.head().number;
     let start = chain.genesis().header.number;
-    let to = match command {
+    let target_number = match command {
         DevelopmentCommand::Revert(id) => chain.development().moment(*id)?.block.0,
         DevelopmentCommand::Rollback { depth } => {
-            head.checked_sub(*depth).filter(|to| *to >= start)?
+            head.checked_sub(*depth).filter(|target_number| *target_number >= start)?
         }
         DevelopmentCommand::Reset | DevelopmentCommand::ResetChain => start,
         _ => return None,
     };
-    (to < oldest)
-        .then(|| format!("block {to} is too far back: the history begins at block {oldest}"))
+    (target_number < oldest).then(|| {
+        format!("block {target_number} is too far back: the history begins at block {oldest}")
+    })
 }
 
 /// Unwraps a command, and returns it with the oldest block that it may unwind to.
@@ -107,7 +110,7 @@ pub(crate) fn steps(
     }
 }
 
-/// The chain and the entry that a command is applied with.
+/// The chain, log position and time with which a development command is applied.
 struct Context<'a, C> {
     chain: &'a C,
     position: LogPosition,
@@ -207,7 +210,7 @@ impl<C: ChainView> Context<'_, C> {
         };
         let index = self.position.index;
         let rules = self.chain.settings().spec().rules();
-        let after = self.before.after_revert(index, self.now_ms, (id, snapshot), rules);
+        let after = self.before.after_revert(index, self.now_ms, id, snapshot, rules);
         self.unwind(snapshot.block.0, after, snapshot.transactions.clone())
     }
 
@@ -217,27 +220,28 @@ impl<C: ChainView> Context<'_, C> {
             let reason = format!("the chain has {count} blocks, not {depth}, to take back");
             return Ok(self.refuse(reason));
         }
-        let to = self.head.number - depth;
+        let target_number = self.head.number - depth;
         let rules = self.chain.settings().spec().rules();
-        let mut after = self.before.after_unwind(self.position.index, to);
-        if let Some(target) = self.chain.header(to)?.filter(|_| rules.clock_follows_head) {
+        let mut after = self.before.after_unwind(self.position.index, target_number);
+        if let Some(target) = self.chain.header(target_number)?.filter(|_| rules.clock_follows_head)
+        {
             let time = Control::Time(target.timestamp);
             let controls = after.controls.with(&time, &target, self.now_ms, rules);
             after.controls = controls.expect("the clock can always be set");
         }
-        self.unwind(to, after, Vec::new())
+        self.unwind(target_number, after, Vec::new())
     }
 
     /// Returns the step that unwinds to block `to`, and replaces the development state and the
     /// pool.
     fn unwind(
         &self,
-        to: u64,
+        target_number: u64,
         mut after: Development,
         pooled: Vec<Transaction>,
     ) -> Result<Step, StateError> {
-        let Some(target) = self.chain.header(to)? else {
-            return Ok(self.refuse(format!("the chain has no block {to}")));
+        let Some(target) = self.chain.header(target_number)? else {
+            return Ok(self.refuse(format!("the chain has no block {target_number}")));
         };
         after.oldest_block = self.oldest_target;
         let mut unwind = Unwind::new(self.chain, self.position, target)?;
@@ -264,7 +268,7 @@ impl<C: ChainView> Context<'_, C> {
         let mut settings =
             SettingsRecord { version: before.version(), index, ..SettingsRecord::default() };
         settings.set_genesis(genesis.agreed_options());
-        // The operator's lists outlast every test method.
+        // No test method resets the operator's allowlists.
         settings.allowlists = before.record().allowlists.clone();
         settings.leaderships = before.record().leaderships.clone();
         let after = self.before.after_restart(index, self.now_ms, &genesis.header);

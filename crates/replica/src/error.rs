@@ -13,10 +13,10 @@ pub enum ReplicaError {
     /// A committed entry has a version or a field that this release does not know.
     #[error("a committed log entry cannot be read, and may need a newer release: {0}")]
     Entry(#[from] EntryError),
-    /// A fork is active whose rules this release does not have.
+    /// A hardfork is active that this release does not support.
     #[error("`{fork}` has begun, and this release cannot run it: install one that can")]
     MissingFork {
-        /// The fork's key in a genesis file.
+        /// The hardfork's key in a genesis file.
         fork: String,
     },
     /// A batch cannot form an instant block. The leader admits it to the pool instead.

@@ -1,8 +1,8 @@
 //! The decisions of a leader that follows another chain: which URL to use, which blocks to fetch,
-//! and where a branch forks off.
+//! and where the two chains diverge.
 //!
-//! The shell reports each URL's head with [`Follower::on_head`], takes one command from
-//! [`Follower::next`], carries it out, and reports the result with [`Follower::on_outcome`]. A
+//! The caller reports each URL's head with [`Follower::on_head`], takes one command from
+//! [`Follower::next`], performs it, and reports the result with [`Follower::on_outcome`]. A
 //! *source* is one URL of the upstream, identified by its index.
 //!
 //! **Invariants**: no import replaces the finalized block, or more than
@@ -25,16 +25,16 @@ use blockraft_primitives::{
     limits::{ENGINE_REORG_BLOCK_COUNT_MAX, FOLLOW_BATCH_BLOCK_COUNT_MAX},
 };
 
-/// The pause of a source after its first failed request, in milliseconds. It doubles with each
-/// further failure.
+/// The backoff of an upstream URL after its first failed request, in milliseconds. It doubles with
+/// each further failure.
 const PAUSE_MS_MIN: u64 = 20;
-/// The longest pause of a source, in milliseconds. A source with a fault is asked again at this
+/// The longest backoff of an upstream URL, in milliseconds. A URL with a fault is retried at this
 /// interval.
 const PAUSE_MS_MAX: u64 = 2000;
 
-/// Read access to the follower's own chain.
+/// Read access to the local chain of a cluster that follows an upstream.
 pub trait LocalChain {
-    /// Returns the last block.
+    /// Returns the number and hash of the head block.
     fn head(&self) -> BlockNumHash;
 
     /// Returns the hash of the block at a height, or `None` if the chain does not have it.
@@ -44,16 +44,16 @@ pub trait LocalChain {
     /// defines it.
     fn finalized(&self) -> u64;
 
-    /// Returns the lowest block whose state is still stored.
+    /// Returns the height of the oldest block whose state is still stored.
     fn oldest(&self) -> u64;
 }
 
-/// A request that the shell makes to one source.
+/// A request that the caller sends to one upstream URL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FollowCommand {
-    /// Ask for the hash of a block, and report [`FollowOutcome::Hash`].
+    /// Fetch the hash of a block, and report [`FollowOutcome::Hash`].
     Hash {
-        /// The source to ask.
+        /// The index of the upstream URL to query.
         source: usize,
         /// The block's height.
         number: u64,
@@ -62,17 +62,17 @@ pub enum FollowCommand {
     Import(ImportOrder),
 }
 
-/// The blocks of one move of the head.
+/// A range of upstream blocks to import in one update of the head.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ImportOrder {
-    /// The source to fetch from.
+    /// The index of the upstream URL to fetch from.
     pub source: usize,
     /// The local block that the first fetched block must build on. Blocks above it are replaced.
     pub parent: BlockNumHash,
-    /// The height that the valid blocks must reach. Otherwise the head stays, so a reorganisation
-    /// is one step.
+    /// The height that the valid blocks must reach. Otherwise the head does not move, which makes a
+    /// reorg atomic.
     pub required: u64,
-    /// The last block to fetch.
+    /// The height of the last block to fetch.
     pub last: u64,
 }
 
@@ -81,37 +81,37 @@ pub struct ImportOrder {
 pub enum FollowOutcome {
     /// The hash of the requested block.
     Hash(B256),
-    /// The head has moved.
+    /// The blocks were imported, and the head has moved.
     Imported,
-    /// The first block does not build on the order's parent.
+    /// The first block does not build on the request's parent.
     Unlinked,
     /// A block is invalid. The head may have moved to its parent.
     Invalid {
-        /// The block.
+        /// The invalid block.
         block: BlockNumHash,
-        /// The rule that it breaks.
+        /// The validation rule that the block violates.
         rule: String,
     },
-    /// The source did not deliver, or the head could not be moved.
+    /// The request to the upstream failed, or the head could not be moved.
     Failed {
-        /// The pause that the source has asked for, or 0.
+        /// The retry delay that the upstream has requested, or 0.
         retry_after_ms: u64,
     },
 }
 
-/// The reason why a source's chain cannot be followed.
+/// The reason why the chain at an upstream URL cannot be followed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SourceFault {
-    /// One of its blocks is invalid.
+    /// The upstream has served an invalid block.
     Invalid {
-        /// The block.
+        /// The invalid block.
         block: BlockNumHash,
-        /// The rule that it breaks.
+        /// The validation rule that the block violates.
         rule: String,
     },
     /// The upstream has another block at a height that cannot be replaced.
     Diverged {
-        /// The source's block.
+        /// The upstream's block that conflicts with the local chain.
         block: BlockNumHash,
         /// Whether the local block is finalized. Otherwise it is too far below the head.
         is_final: bool,
@@ -119,7 +119,7 @@ pub enum SourceFault {
     /// The upstream's head is at a height that the local chain has pruned. It may be syncing, or
     /// have another chain.
     Unverifiable {
-        /// The source's head.
+        /// The upstream's head block.
         block: BlockNumHash,
     },
 }
@@ -149,6 +149,7 @@ impl BlockRelation {
     }
 }
 
+/// The last reported head, the fault and the backoff of one upstream URL.
 #[derive(Clone, Debug, Default)]
 struct Source {
     has_reported: bool,
@@ -202,11 +203,12 @@ impl Follower {
     /// Records a source's head, or `None` if the source does not respond.
     pub fn on_head(&mut self, source: usize, head: Option<BlockNumHash>) {
         let source = &mut self.sources[source];
-        (source.has_reported, source.head) = (true, head);
+        source.has_reported = true;
+        source.head = head;
     }
 
     /// Returns the next command, or `None` if nothing is to be done before a head changes or a
-    /// pause ends.
+    /// backoff ends.
     pub fn next(&mut self, now: Tick, chain: &impl LocalChain) -> Option<FollowCommand> {
         for source in &mut self.sources {
             source.compare_head(chain);
@@ -216,8 +218,8 @@ impl Follower {
             let parent = chain.head();
             if head.number > parent.number {
                 let last = head.number.min(parent.number + FOLLOW_BATCH_BLOCK_COUNT_MAX);
-                let order = ImportOrder { source, parent, required: parent.number + 1, last };
-                return Some(FollowCommand::Import(order));
+                let request = ImportOrder { source, parent, required: parent.number + 1, last };
+                return Some(FollowCommand::Import(request));
             }
             self.search = Some(Search { source, shared: None, differs: head.number });
         }
@@ -227,12 +229,12 @@ impl Follower {
             Some(shared) if shared + 1 < search.differs => shared.midpoint(search.differs),
             Some(shared) => {
                 self.search = None;
-                let order = self.reorganisation(search.source, shared, chain);
-                if order.is_none() {
+                let request = self.reorganisation(search.source, shared, chain);
+                if request.is_none() {
                     // The source has changed its chain during the search.
                     self.pause(search.source, now, 0);
                 }
-                return order.map(FollowCommand::Import);
+                return request.map(FollowCommand::Import);
             }
         };
         Some(FollowCommand::Hash { source: search.source, number })
@@ -248,13 +250,14 @@ impl Follower {
     ) {
         let (source, number) = match command {
             FollowCommand::Hash { source, number } => (source, number),
-            FollowCommand::Import(order) => (order.source, order.parent.number),
+            FollowCommand::Import(request) => (request.source, request.parent.number),
         };
         match outcome {
             FollowOutcome::Hash(hash) => self.on_hash(now, chain, BlockNumHash { number, hash }),
             FollowOutcome::Imported => {
                 self.current = Some(source);
-                (self.sources[source].fault, self.sources[source].failures) = (None, 0);
+                self.sources[source].fault = None;
+                self.sources[source].failures = 0;
             }
             FollowOutcome::Unlinked if number == chain.head().number => {
                 self.search = Some(Search { source, shared: None, differs: number + 1 });
@@ -283,7 +286,7 @@ impl Follower {
         Some((index, self.sources[index].fault.as_ref()?))
     }
 
-    /// Returns a source's fault.
+    /// Returns the reason why an upstream URL cannot be followed, if there is one.
     pub fn fault(&self, source: usize) -> Option<&SourceFault> {
         self.sources[source].fault.as_ref()
     }
@@ -313,10 +316,10 @@ impl Follower {
         self.responding().filter(offers_blocks).max_by_key(|(index, head)| self.rank(*index, *head))
     }
 
-    /// Returns whether a head that is not above the local one replaces it. A lagging source may
-    /// still show a branch that the chain has left, so only the source in use counts, and only if
-    /// no other source supports the local chain up to that height. A head that contradicts a final
-    /// block always counts, because its search ends in a fault.
+    /// Returns whether a source's head that is not above the local head indicates a reorg. A
+    /// lagging source may still show a branch that the chain has left, so only the source in use
+    /// counts, and only if no other source supports the local chain up to that height. A head that
+    /// contradicts a final block always counts, because its search ends in a fault.
     fn has_reorganised(&self, index: usize, head: BlockNumHash, chain: &impl LocalChain) -> bool {
         let is_support = |other: BlockNumHash| {
             other.number >= head.number && BlockRelation::of(other, chain) == BlockRelation::OnChain
@@ -352,13 +355,13 @@ impl Follower {
         shared: u64,
         chain: &impl LocalChain,
     ) -> Option<ImportOrder> {
-        let own = chain.head().number;
-        let theirs = self.sources[source].head?.number;
+        let local_height = chain.head().number;
+        let upstream_height = self.sources[source].head?.number;
         let parent = BlockNumHash { number: shared, hash: chain.hash_at(shared)? };
-        let required = own.min(theirs);
-        let last = theirs.min(required.max(shared + FOLLOW_BATCH_BLOCK_COUNT_MAX));
-        let order = ImportOrder { source, parent, required, last };
-        (floor(chain) <= shared && shared < required).then_some(order)
+        let required = local_height.min(upstream_height);
+        let last = upstream_height.min(required.max(shared + FOLLOW_BATCH_BLOCK_COUNT_MAX));
+        let request = ImportOrder { source, parent, required, last };
+        (floor(chain) <= shared && shared < required).then_some(request)
     }
 
     fn reject(&mut self, source: usize, now: Tick, fault: SourceFault) {
@@ -369,9 +372,9 @@ impl Follower {
 
     fn pause(&mut self, source: usize, now: Tick, requested_ms: u64) {
         let source = &mut self.sources[source];
-        let pause_ms = (PAUSE_MS_MIN << source.failures.min(16)).min(PAUSE_MS_MAX);
+        let backoff_ms = (PAUSE_MS_MIN << source.failures.min(16)).min(PAUSE_MS_MAX);
         source.failures = source.failures.saturating_add(1);
-        source.paused_until = now.after(pause_ms.max(requested_ms));
+        source.paused_until = now.after(backoff_ms.max(requested_ms));
     }
 }
 

@@ -1,4 +1,4 @@
-//! Decides when a gateway sends a batch to the leader again, and what it tells its clients.
+//! Decides when a gateway sends a batch to the leader again, and which results its clients get.
 
 use crate::{ChainView, Verdicts, is_known};
 use blockraft_primitives::Transaction;
@@ -13,14 +13,14 @@ pub enum SubmitFailure {
     Busy,
     /// The leader could not read the sender's account.
     StateRead,
-    /// No leader took the transaction in time.
+    /// No leader accepted the transaction before the timeout.
     NoLeader,
     /// The transaction may have been proposed, and may still be committed.
     OutcomeUnknown,
 }
 
-/// The attempts to get one batch into the log. Sending a batch again is safe, because the pool
-/// recognizes its transactions.
+/// The retry state of a transaction batch that a gateway forwards to the leader. Sending a batch
+/// again is safe, because the pool recognizes its transactions.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Forwarding {
     /// Whether an earlier attempt may have reached the log.

@@ -1,22 +1,22 @@
-//! The state machine that admits transactions and orders blocks. It runs on every node; on a
-//! follower it refuses everything.
+//! The leader's state machine for transaction admission and block timing. It runs on every node; on
+//! a follower it refuses everything.
 //!
 //! # How the producer drives it
 //!
 //! The [`Producer`](crate::Producer) reports each change by calling one method of the [`Leader`].
-//! It then calls [`Leader::advance`], and carries out the returned [`Command`]s in their order. The
+//! It then calls [`Leader::advance`], and performs the returned [`Command`]s in their order. The
 //! result of a command is reported later, through the method that the command's description names.
 //!
 //! # The pipeline
 //!
-//! The leader begins a block as soon as the one before it is proposed, on a parent that is not
+//! The leader starts a block as soon as the one before it is proposed, on a parent that is not
 //! committed yet. The order of the log makes that safe: if the parent is not applied, the blocks on
 //! it are not applied either. The number of proposed blocks is limited.
 //!
-//! **Invariants**: a submission gets its reply after its entry is applied. A proposal's result is
-//! used only in the term of the proposal; the verdict of an applied entry is always used. One block
-//! is built at a time, and is proposed after its parent. In one term there are no two blocks on one
-//! parent, unless the log has rejected the first or a development command has invalidated it
+//! **Invariants**: a submission gets its response after its entry is applied. A proposal's result
+//! is used only in the term of the proposal; the verdict of an applied entry is always used. One
+//! block is built at a time, and is proposed after its parent. In one term there are no two blocks
+//! on one parent, unless the log has rejected the first or a development command has invalidated it
 //! ([`Leader::on_chain_edited`]). No block is built and no verdict is given before the barrier.
 
 use alloy_eips::eip2718::Encodable2718;
@@ -37,17 +37,18 @@ use pipeline::Pipeline;
 use schedule::Schedule;
 use submissions::Submissions;
 
-/// How long a leader waits after a block could not be built, milliseconds.
+/// The delay before a failed block build is retried, in milliseconds.
 const BUILD_RETRY_MS: u64 = 100;
-/// How long a leader waits for a hand-over before it asks again, milliseconds.
+/// The delay before a leader requests a leadership transfer again, in milliseconds.
 const STEP_DOWN_RETRY_MS: u64 = 1000;
-/// Blocks that fail to build one after another before a leader asks to be replaced.
+/// The number of consecutive failed block builds after which a leader requests a leadership
+/// transfer.
 const BUILD_FAILURE_COUNT_MAX: u32 = 3;
-/// How long a leader waits between evictions, milliseconds: evicted records are only removed with a
-/// later block.
+/// The minimum interval between pool evictions, in milliseconds. Evicted records are only removed
+/// with a later block.
 const ROOM_PAUSE_MS: u64 = 250;
 
-/// Identifies a submitted batch; unique among those that wait at this node.
+/// Identifies a submitted transaction batch. It is unique among the batches pending on this node.
 pub type Ticket = u64;
 
 /// The current time, which the caller reads just before a step.
@@ -62,18 +63,18 @@ pub struct ClockReading {
 /// A block that another can be built on: the last one applied on this node, or a proposed one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Head {
-    /// Height.
+    /// The block number.
     pub number: u64,
-    /// Hash.
+    /// The block hash.
     pub hash: B256,
     /// The header's timestamp, in Unix seconds.
     pub timestamp: u64,
 }
 
-/// Identifies a proposed batch.
+/// Identifies a transaction batch that was proposed to the Raft log for admission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AdmitId {
-    /// The term that it was proposed in.
+    /// The Raft term in which the batch was proposed.
     pub term: u64,
     /// A sequence number that restarts at 0 with the process.
     pub seq: u64,
@@ -82,7 +83,7 @@ pub struct AdmitId {
 /// Identifies a block that is being built.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BuildId {
-    /// The term that it is built in.
+    /// The Raft term in which the block is built.
     pub term: u64,
     /// A sequence number that restarts at 0 with the process.
     pub seq: u64,
@@ -100,13 +101,13 @@ pub enum ProposalFailure {
     Unknown,
 }
 
-/// Output of the state machine.
+/// An instruction from the [`Leader`] to the block producer that drives it.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Command {
     /// Wait until all previously committed entries are applied. Then call [`Leader::on_caught_up`]
     /// or [`Leader::on_barrier_failed`].
     Barrier {
-        /// The term that begins.
+        /// The term in which this node was elected.
         term: u64,
     },
     /// Propose a batch to the log. Then call [`Leader::on_admit_applied`] or
@@ -114,7 +115,7 @@ pub enum Command {
     ProposeAdmit {
         /// The batch's id in later reports.
         admit: AdmitId,
-        /// The entry.
+        /// The transactions to admit.
         batch: AdmitBatch,
     },
     /// Build a block from the pool, without the transactions of proposed blocks. Then call
@@ -149,7 +150,7 @@ pub enum Command {
     ProposeInstantBlock {
         /// The batch's id in later reports.
         admit: AdmitId,
-        /// The batch.
+        /// The block's transactions.
         batch: AdmitBatch,
         /// The block's id.
         build: BuildId,
@@ -159,7 +160,7 @@ pub enum Command {
         /// The build's id.
         build: BuildId,
     },
-    /// Reply to a submission whose batch is committed and applied.
+    /// Respond to a submission whose batch is committed and applied.
     Reply {
         /// The submission's id.
         ticket: Ticket,
@@ -170,7 +171,7 @@ pub enum Command {
     Refuse {
         /// The submissions' ids.
         tickets: Vec<Ticket>,
-        /// The reason.
+        /// The reason for the refusal.
         refusal: Refusal,
     },
     /// Call [`Leader::on_timer`] at the given tick, replacing any earlier timer.
@@ -191,6 +192,7 @@ pub enum Command {
     },
 }
 
+/// This node's progress towards leading: following, catching up after an election, or leading.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Role {
     Follower {
@@ -205,7 +207,10 @@ enum Role {
     },
 }
 
-/// The state machine that admits transactions and schedules blocks while this node leads.
+/// The state machine for transaction admission and block timing on the leader.
+///
+/// It decides when submitted batches are proposed, and when blocks are built and proposed. It reads
+/// neither the chain nor the pool; the [`Producer`](crate::Producer) reports their changes to it.
 #[derive(Clone, Debug)]
 pub struct Leader {
     role: Role,
@@ -266,7 +271,7 @@ impl Leader {
         self
     }
 
-    /// The term in which this node may build blocks, if it leads and is caught up.
+    /// Returns the term in which this node may build blocks, if it leads and is caught up.
     pub fn leading_term(&self) -> Option<u64> {
         match self.role {
             Role::Leading { term } => Some(term),
@@ -274,8 +279,8 @@ impl Leader {
         }
     }
 
-    /// Begins the work that is due at `now`. Returns its commands, after those that the last report
-    /// has caused.
+    /// Starts the work that is due at `now`. Returns the commands caused by the last reported
+    /// event, followed by those of that work.
     #[must_use]
     pub fn advance(&mut self, now: ClockReading) -> Vec<Command> {
         if let Some(term) = self.leading_term()
@@ -366,11 +371,12 @@ impl Leader {
         self.requested = blocks;
     }
 
-    /// Queues prechecked transactions, whose order is preserved. The reply repeats `ticket`.
-    pub fn on_submitted(&mut self, ticket: Ticket, transactions: Vec<Transaction>) {
+    /// Queues prechecked transactions, whose order is preserved. The response carries
+    /// `submission_id`.
+    pub fn on_submitted(&mut self, submission_id: Ticket, transactions: Vec<Transaction>) {
         let leader = match self.role {
             Role::Leading { .. } if self.is_fit => {
-                return self.submissions.add(ticket, transactions, &mut self.commands);
+                return self.submissions.add(submission_id, transactions, &mut self.commands);
             }
             // The batch was checked against a state that may lack earlier committed entries. The
             // gateway will resend it.
@@ -378,24 +384,24 @@ impl Leader {
             Role::Follower { leader } => leader,
         };
         let refusal = Refusal::NotLeader { leader };
-        self.commands.push(Command::Refuse { tickets: vec![ticket], refusal });
+        self.commands.push(Command::Refuse { tickets: vec![submission_id], refusal });
     }
 
     /// Reports that a proposed batch is applied, with one verdict for each transaction.
-    pub fn on_admit_applied(&mut self, admit: AdmitId, verdicts: Vec<Result<(), PoolError>>) {
-        self.submissions.on_applied(admit, verdicts, &mut self.commands);
+    pub fn on_admit_applied(&mut self, proposal_id: AdmitId, verdicts: Vec<Result<(), PoolError>>) {
+        self.submissions.on_applied(proposal_id, verdicts, &mut self.commands);
     }
 
     /// Reports that a proposed batch was not applied, as far as is known.
-    pub fn on_admit_failed(&mut self, admit: AdmitId, failure: ProposalFailure) {
-        self.submissions.on_failed(admit, failure, &mut self.commands);
+    pub fn on_admit_failed(&mut self, proposal_id: AdmitId, failure: ProposalFailure) {
+        self.submissions.on_failed(proposal_id, failure, &mut self.commands);
     }
 
     /// Sets whether this node is fit to lead: its clock is right, and its disks have room. It is
     /// assumed fit at the start.
     ///
-    /// An unfit leader proposes nothing and asks to be replaced at every such call. If no member
-    /// takes over, it resumes once it is fit again.
+    /// An unfit leader proposes nothing and requests a leadership transfer at every such call. If
+    /// no member takes over, it resumes once it is fit again.
     pub fn set_fitness(&mut self, is_fit: bool) {
         self.is_fit = is_fit;
         let (Role::CatchingUp { term } | Role::Leading { term }) = self.role else { return };
@@ -419,43 +425,53 @@ impl Leader {
         }
     }
 
-    /// Reports a built block. It is `empty` if it neither includes nor drops any transaction.
-    pub fn on_block_built(&mut self, build: BuildId, head: Head, empty: bool, now: ClockReading) {
+    /// Reports a built block. `is_empty` means that it neither includes nor drops any transaction.
+    pub fn on_block_built(
+        &mut self,
+        build_id: BuildId,
+        head: Head,
+        is_empty: bool,
+        now: ClockReading,
+    ) {
         let is_held = self.held().is_some();
-        if !self.pipeline.finish(build) {
-            self.commands.push(Command::DiscardBlock { build });
+        if !self.pipeline.finish(build_id) {
+            self.commands.push(Command::DiscardBlock { build: build_id });
             return;
         }
         self.build_failures = 0;
-        if self.instant.take().is_some_and(|instant| instant.build == build) {
+        if self.instant.take().is_some_and(|instant| instant.build == build_id) {
             self.schedule.due_after(now.tick);
         }
-        if empty && !self.schedule.keep_empty() {
-            self.commands.push(Command::DiscardBlock { build });
+        if is_empty && !self.schedule.keep_empty() {
+            self.commands.push(Command::DiscardBlock { build: build_id });
         } else if self.pipeline.are_outcomes_known() && self.is_fit {
-            self.pipeline.propose(build, head, empty && self.has_requested_blocks());
-            let held_batch = is_held.then(|| self.submissions.take_first(build.term)).flatten();
+            self.pipeline.propose(build_id, head, is_empty && self.has_requested_blocks());
+            let held_batch = is_held.then(|| self.submissions.take_first(build_id.term)).flatten();
             self.commands.push(match held_batch {
-                Some((admit, batch)) => Command::ProposeInstantBlock { admit, batch, build },
-                None => Command::ProposeBlock { build },
+                Some((proposal_id, batch)) => {
+                    Command::ProposeInstantBlock { admit: proposal_id, batch, build: build_id }
+                }
+                None => Command::ProposeBlock { build: build_id },
             });
         } else {
-            self.commands.push(Command::DiscardBlock { build });
+            self.commands.push(Command::DiscardBlock { build: build_id });
             self.schedule.retry_at(now.tick.after(BUILD_RETRY_MS));
         }
     }
 
     /// Reports that a block could not be built.
-    pub fn on_build_failed(&mut self, build: BuildId, now: ClockReading) {
+    pub fn on_build_failed(&mut self, build_id: BuildId, now: ClockReading) {
         // An instant build fails whenever its batch needs the pool, which is no fault of this node.
-        if !self.pipeline.finish(build) || self.instant.take().is_some_and(|it| it.build == build) {
+        if !self.pipeline.finish(build_id)
+            || self.instant.take().is_some_and(|it| it.build == build_id)
+        {
             return;
         }
         self.build_failures += 1;
         if self.build_failures == BUILD_FAILURE_COUNT_MAX {
             // Keep retrying, because there may be no other node to take over.
             self.build_failures = 0;
-            self.commands.push(Command::StepDown { term: build.term });
+            self.commands.push(Command::StepDown { term: build_id.term });
         }
         self.schedule.retry_at(now.tick.after(BUILD_RETRY_MS));
     }
@@ -466,9 +482,9 @@ impl Leader {
         self.pipeline.on_applied(head, &mut self.commands);
     }
 
-    /// Reports an applied command of a development chain, which invalidates every block cut before
-    /// it. The head alone does not show this, because a block may be applied and unwound between
-    /// two reports.
+    /// Reports an applied command of a development chain, which invalidates every block started
+    /// before it. The head alone does not show this, because a block may be applied and unwound
+    /// between two reports.
     ///
     /// It replaces [`Self::set_requested_blocks`] and [`Self::on_block_applied`], and must precede
     /// the result of any later build.
@@ -483,21 +499,21 @@ impl Leader {
     /// Reports that a proposed block was not applied, as far as is known.
     pub fn on_proposal_failed(
         &mut self,
-        build: BuildId,
+        build_id: BuildId,
         failure: ProposalFailure,
         now: ClockReading,
     ) {
         match failure {
             ProposalFailure::NotProposed { .. } => {
-                if self.pipeline.on_refused(build, &mut self.commands) {
+                if self.pipeline.on_refused(build_id, &mut self.commands) {
                     self.schedule.retry_at(now.tick.after(BUILD_RETRY_MS));
                 }
             }
             // The block may still be committed, so no second one may be built on its parent. The
             // next leader's barrier settles the outcome.
             ProposalFailure::Unknown => {
-                if self.pipeline.mark_unknown(build) {
-                    self.step_down(build.term, now);
+                if self.pipeline.mark_unknown(build_id) {
+                    self.step_down(build_id.term, now);
                 }
             }
         }
@@ -516,18 +532,18 @@ impl Leader {
         {
             return;
         }
-        let (build, parent, timestamp) = self.begin_build(term, now);
-        self.commands.push(Command::BuildBlock { build, parent, timestamp });
+        let (build_id, parent, timestamp) = self.begin_build(term, now);
+        self.commands.push(Command::BuildBlock { build: build_id, parent, timestamp });
     }
 
-    /// Begins a build, and returns its id, its parent and its timestamp.
+    /// Starts a block build, and returns its id, its parent and its timestamp.
     fn begin_build(&mut self, term: u64, now: ClockReading) -> (BuildId, Head, u64) {
-        let build = BuildId { term, seq: self.build_seq };
+        let build_id = BuildId { term, seq: self.build_seq };
         self.build_seq += 1;
         self.ready = false;
-        self.pipeline.begin(build);
+        self.pipeline.begin(build_id);
         let parent = self.pipeline.tip(self.head);
-        (build, parent, self.schedule.timestamp(now, parent))
+        (build_id, parent, self.schedule.timestamp(now, parent))
     }
 
     /// Returns whether more immediate blocks are requested than are already proposed.
@@ -554,12 +570,12 @@ impl Leader {
     }
 }
 
-/// Bytes of a batch in the log, without a few bytes of framing.
+/// Returns the size of a batch in the log in bytes, excluding a few bytes of framing.
 fn encoded_len(transactions: &[Transaction]) -> usize {
     transactions.iter().map(|tx| tx.encode_2718_len()).sum()
 }
 
-/// Whether a batch of this many transactions and bytes fits into one `Admit` entry.
+/// Returns whether a batch of this many transactions and bytes fits into one `Admit` entry.
 fn fits_entry(count: usize, bytes: usize) -> bool {
     count <= limits::ADMIT_TX_COUNT_MAX && bytes <= limits::ADMIT_BYTES_MAX
 }

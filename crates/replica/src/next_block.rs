@@ -15,8 +15,8 @@ use blockraft_txpool::AdmissionRules;
 /// The prefix of the extra data of a cluster's own blocks.
 const EXTRA_DATA_PREFIX: &[u8] = b"blockraft";
 
-/// The options that a member's flags may set. They affect only the blocks that it proposes, never
-/// how an entry is applied.
+/// The block options that a member's command-line flags may set. They affect only the blocks that
+/// it proposes, never how an entry is applied.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LocalOptions {
     /// Milliseconds between blocks, unless the settings specify them.
@@ -50,7 +50,7 @@ pub struct NextBlockContext {
 }
 
 impl NextBlockContext {
-    /// Reads the options of a member with these flags.
+    /// Reads the next block's options from the chain, merged with this member's flags.
     pub fn of(chain: &impl ChainView, local: &LocalOptions) -> Self {
         let controls = &chain.development().controls;
         let options = local.merge(&chain.settings(), controls, chain.head().number + 1);
@@ -103,12 +103,13 @@ pub(crate) fn next_base_fee(chain: &impl ChainView, parent: &Sealed<Header>) -> 
 pub struct Origin {
     /// The Raft term in which the block was built.
     pub term: u64,
-    /// The number of the member that built it.
+    /// The node number of the member that built the block.
     pub proposer: NodeId,
 }
 
 impl Origin {
-    /// Reads the origin of a block. Returns `None` for a block that no member has built.
+    /// Reads the proposer from a header's extra data. Returns `None` for a block that no member has
+    /// built.
     pub fn of(header: &Header) -> Option<Self> {
         let (term, proposer) =
             header.extra_data.strip_prefix(EXTRA_DATA_PREFIX)?.split_first_chunk()?;
@@ -121,7 +122,7 @@ impl Origin {
         header.extra_data.starts_with(EXTRA_DATA_PREFIX)
     }
 
-    /// Encodes the origin as a header's extra data.
+    /// Encodes the term and the proposer as a header's extra data.
     pub fn extra_data(&self) -> Bytes {
         [EXTRA_DATA_PREFIX, &self.term.to_be_bytes(), &self.proposer.to_be_bytes()].concat().into()
     }

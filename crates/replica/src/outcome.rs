@@ -9,7 +9,7 @@ use blockraft_primitives::{
 use blockraft_txpool::{IncludeError, PoolError};
 use std::sync::Arc;
 
-/// The response to the proposer of an entry.
+/// The result of applying a log entry, which is returned to its proposer.
 #[derive(Debug)]
 pub enum EntryResult {
     /// The entry took effect.
@@ -81,10 +81,11 @@ pub enum Rejection {
         /// The rule that the block breaks.
         fault: BlockFault,
     },
-    /// A consensus client's entry was made for another head.
+    /// A consensus client's payload or forkchoice update was proposed for a different head.
     #[error("skipped a payload or forkchoice update because the head has changed")]
     OtherHead,
-    /// The entry does not fit the source of the chain's blocks.
+    /// The entry holds a local block while the cluster follows an upstream, or an upstream block
+    /// after a take-over.
     #[error(
         "skipped a block from the wrong source: the cluster accepts only upstream blocks while it follows a chain, and \
          only its own after a take-over"
@@ -110,15 +111,15 @@ pub enum BlockFault {
     /// The block of an `InstantBlock` entry does not consist of the entry's batch.
     #[error("the block's transactions do not match its batch")]
     OtherTransactions,
-    /// The named header field violates the settings or the rules of the fork.
+    /// The named header field violates the settings or the rules of the hardfork.
     #[error("the block's {0} does not match the active settings and forks")]
     Header(&'static str),
     /// The block's changes do not produce the state root in its header.
     #[error("the block's state changes give the state root {got}, but its header has {expected}")]
     WrongRoot {
-        /// The root after the changes.
+        /// The state root computed from the block's changes.
         got: B256,
-        /// The root in the header.
+        /// The state root in the block's header.
         expected: B256,
     },
 }

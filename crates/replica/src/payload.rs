@@ -1,4 +1,4 @@
-//! The entries of a chain that a consensus client drives.
+//! Applies the log entries that move the head to blocks from a consensus client or an upstream.
 
 use crate::{
     Append, ChainView, EntryResult, Rejection, Step, Unwind, Update, block::is_child, step::Body,

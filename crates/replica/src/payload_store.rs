@@ -29,7 +29,7 @@ pub struct PayloadStore {
 }
 
 impl PayloadStore {
-    /// Keeps a payload. Beyond the limits, those with the lowest height are evicted.
+    /// Stores a payload. Beyond the limits, those with the lowest height are evicted.
     pub fn insert(&mut self, payload: NamedPayload) {
         if !self.by_number.insert((payload.number, payload.hash)) {
             return;
@@ -58,7 +58,7 @@ impl PayloadStore {
         }
     }
 
-    /// The payload with this hash.
+    /// Returns the payload with this block hash.
     pub fn get(&self, hash: &B256) -> Option<&Arc<NamedPayload>> {
         self.payloads.get(hash)
     }
@@ -92,7 +92,7 @@ impl PayloadStore {
         self.builds.push_back(build);
     }
 
-    /// The build requests, oldest first.
+    /// Returns the payload build requests, oldest first.
     pub fn builds(&self) -> impl Iterator<Item = &PayloadBuild> {
         self.builds.iter()
     }

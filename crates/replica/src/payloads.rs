@@ -1,10 +1,10 @@
 //! The payloads that a consensus client has sent and that may still become the chain: a bounded
 //! tree over the committed blocks, and the steps from the present head to the one that the client
-//! asks for.
+//! requests.
 //!
 //! A payload is added once it has been executed and found valid, on a committed block or on another
-//! payload. It is kept when it becomes the head, so that the chain can switch back to an abandoned
-//! branch.
+//! payload. It is retained when it becomes the head, so that the chain can switch back to an
+//! abandoned branch.
 //!
 //! **Invariants**: a branch returned by [`Payloads::branch`] is connected from a committed block to
 //! the tip; the numbers of payloads, keys and bytes never exceed their limits.
@@ -23,12 +23,12 @@ use std::{
     sync::Arc,
 };
 
-/// A valid payload.
+/// An execution payload that this member has executed and found valid.
 #[derive(Clone, Debug)]
 pub struct Candidate {
     /// The payload's header and hash.
     pub header: Sealed<Header>,
-    /// The log entry that makes it the head.
+    /// The log entry that makes the payload the head.
     pub entry: Arc<PayloadEntry>,
     /// An index of the entry's diff, for state reads.
     pub index: Arc<DiffIndex>,
@@ -37,7 +37,7 @@ pub struct Candidate {
 /// A payload that is invalid, or whose ancestor is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InvalidPayload {
-    /// The last valid block below it.
+    /// The hash of the payload's most recent valid ancestor.
     pub latest_valid: B256,
     /// The validation error.
     pub reason: String,
@@ -48,7 +48,7 @@ pub struct InvalidPayload {
 pub struct Branch {
     /// Height and hash of the committed block.
     pub ancestor: (u64, B256),
-    /// The payloads after it, oldest first.
+    /// The payloads on top of the committed block, oldest first.
     pub payloads: Vec<Candidate>,
 }
 
@@ -61,38 +61,38 @@ pub struct Payloads {
     by_number: BTreeMap<(u64, B256), (usize, usize)>,
     /// Total number of changed keys in all valid payloads.
     keys: usize,
-    /// Total memory of their transactions and receipts.
+    /// Total memory of the transactions and receipts of all valid payloads, in bytes.
     bytes: usize,
     invalid: B256Map<InvalidPayload>,
     /// Hashes in `invalid`, oldest first.
     invalid_order: VecDeque<B256>,
 }
 
-/// The steps that bring the chain to the head of a consensus client.
+/// The decision on a forkchoice update: how to reach the requested head, or why that is impossible.
 #[derive(Clone, Debug)]
 pub enum HeadPlan {
-    /// No known payloads connect the chain to that head.
+    /// No known payloads connect the chain to the requested head.
     Unknown,
     /// The requested head does not descend from the finalized block: the head stays, and no block
     /// is built.
     Behind,
     /// The reorganisation is deeper than the limit.
     TooDeep {
-        /// Blocks above the common ancestor.
+        /// The number of blocks above the common ancestor.
         depth: u64,
     },
-    /// The safe or the finalized block is not in the chain of that head.
+    /// The safe or the finalized block is not in the chain of the requested head.
     Inconsistent {
-        /// `safe` or `finalized`.
+        /// The block tag that is inconsistent: `safe` or `finalized`.
         which: &'static str,
-        /// The block.
+        /// The hash that the client gave for that tag.
         hash: B256,
     },
     /// Unwind any blocks above `ancestor` and apply these payloads, oldest first.
     Move(Branch),
 }
 
-/// The head that a consensus client asks for, and the present one.
+/// The forkchoice state that a consensus client requests, and the current heights of the chain.
 #[derive(Clone, Copy, Debug)]
 pub struct HeadGoal {
     /// Hash of the requested head.
@@ -101,14 +101,14 @@ pub struct HeadGoal {
     pub safe: B256,
     /// Hash of the finalized block; zero if the client gave none.
     pub finalized: B256,
-    /// Height of the head now.
+    /// Height of the current head.
     pub head_now: u64,
     /// Height of the current finalized block; 0 if there is none.
     pub finalized_now: u64,
 }
 
 impl Payloads {
-    /// Keeps a valid payload. Beyond the limits, the oldest ones are evicted.
+    /// Stores a valid payload. Beyond the limits, those with the lowest height are evicted.
     pub fn insert(&mut self, candidate: Candidate) {
         let hash = candidate.header.hash();
         let keys = candidate.entry.diff.key_count();
@@ -141,12 +141,12 @@ impl Payloads {
         self.valid.remove(&hash);
     }
 
-    /// The valid payload with this hash.
+    /// Returns the valid payload with this block hash.
     pub fn get(&self, hash: &B256) -> Option<&Candidate> {
         self.valid.get(hash)
     }
 
-    /// Remembers an invalid payload.
+    /// Records that the payload with this block hash is invalid.
     pub fn reject(&mut self, hash: B256, invalid: InvalidPayload) {
         if self.invalid.insert(hash, invalid).is_none() {
             self.invalid_order.push_back(hash);
@@ -158,22 +158,22 @@ impl Payloads {
         }
     }
 
-    /// The error of the payload with this hash, if it is known to be invalid.
+    /// Returns the validation error of the payload with this hash, if it is known to be invalid.
     pub fn get_invalid(&self, hash: &B256) -> Option<&InvalidPayload> {
         self.invalid.get(hash)
     }
 
-    /// The path to `tip`; `None` where there is none. `committed` gives the height of a block of
-    /// the chain.
+    /// Returns the path from a committed block to `tip`, if there is one. `committed_height`
+    /// returns the height of a block if it is in the chain.
     pub fn branch<E>(
         &self,
         tip: B256,
-        mut committed: impl FnMut(&B256) -> Result<Option<u64>, E>,
+        mut committed_height: impl FnMut(&B256) -> Result<Option<u64>, E>,
     ) -> Result<Option<Branch>, E> {
         let mut payloads = Vec::new();
         let mut at = tip;
         loop {
-            if let Some(number) = committed(&at)? {
+            if let Some(number) = committed_height(&at)? {
                 payloads.reverse();
                 return Ok(Some(Branch { ancestor: (number, at), payloads }));
             }
@@ -184,26 +184,27 @@ impl Payloads {
     }
 }
 
-/// Decides how to get to `goal`. `committed` gives the height of a block of the chain.
+/// Decides how to move the head to a forkchoice target. `committed_height` returns the height of a
+/// block if it is in the chain.
 pub fn plan_head<E>(
     payloads: &Payloads,
-    goal: &HeadGoal,
-    mut committed: impl FnMut(&B256) -> Result<Option<u64>, E>,
+    target: &HeadGoal,
+    mut committed_height: impl FnMut(&B256) -> Result<Option<u64>, E>,
 ) -> Result<HeadPlan, E> {
-    let Some(branch) = payloads.branch(goal.head, &mut committed)? else {
+    let Some(branch) = payloads.branch(target.head, &mut committed_height)? else {
         return Ok(HeadPlan::Unknown);
     };
-    for (which, hash) in [("finalized", goal.finalized), ("safe", goal.safe)] {
+    for (which, hash) in [("finalized", target.finalized), ("safe", target.safe)] {
         let on_branch = || branch.payloads.iter().any(|payload| payload.header.hash() == hash);
-        let below = committed(&hash)?.is_some_and(|number| number <= branch.ancestor.0);
+        let below = committed_height(&hash)?.is_some_and(|number| number <= branch.ancestor.0);
         if !hash.is_zero() && !below && !on_branch() {
             return Ok(HeadPlan::Inconsistent { which, hash });
         }
     }
-    if branch.ancestor.0 < goal.finalized_now {
+    if branch.ancestor.0 < target.finalized_now {
         return Ok(HeadPlan::Behind);
     }
-    let depth = goal.head_now.saturating_sub(branch.ancestor.0);
+    let depth = target.head_now.saturating_sub(branch.ancestor.0);
     if depth > ENGINE_REORG_BLOCK_COUNT_MAX {
         return Ok(HeadPlan::TooDeep { depth });
     }
@@ -217,7 +218,8 @@ mod tests {
     use blockraft_primitives::{Receipt, StateDiff};
     use std::convert::Infallible;
 
-    /// The block at a height of a branch; every branch begins with block 0 of branch 0.
+    /// Returns the hash of the block at a height of a branch; every branch begins with block 0 of
+    /// branch 0.
     fn hash(branch: u8, number: u64) -> B256 {
         let mut hash = B256::ZERO;
         hash[0] = 1 + branch;
@@ -243,7 +245,7 @@ mod tests {
         }
     }
 
-    /// The chain is branch 0 up to `head`.
+    /// Returns the height lookup of a chain that consists of branch 0 up to `head`.
     fn chain(head: u64) -> impl Fn(&B256) -> Result<Option<u64>, Infallible> {
         move |hash_: &B256| Ok((0..=head).find(|number| hash(0, *number) == *hash_))
     }
@@ -252,7 +254,7 @@ mod tests {
         HeadGoal { head, safe: B256::ZERO, finalized: B256::ZERO, head_now, finalized_now: 0 }
     }
 
-    /// A plan in a few words.
+    /// Plans a forkchoice update, and returns a short description of the plan.
     fn plan(payloads: &Payloads, goal: &HeadGoal) -> String {
         let Ok(plan) = plan_head(payloads, goal, chain(goal.head_now));
         match plan {

@@ -39,13 +39,13 @@ pub struct BuildOrder {
     pub timestamp: u64,
     /// The leader's clock, in milliseconds since 1970.
     pub now_ms: u64,
-    /// The leader and its term.
+    /// The leader and its term, which the block's extra data records.
     pub origin: Origin,
-    /// The leader's flags.
+    /// The block options from the leader's command-line flags.
     pub local: LocalOptions,
-    /// The blocks that were proposed and not applied when the order was made, oldest first.
+    /// The blocks that were proposed and not applied when the request was made, oldest first.
     pub unapplied: Vec<Arc<UnappliedBlock>>,
-    /// The nonces that those blocks use.
+    /// The sender nonces that the unapplied blocks use.
     pub in_flight: Arc<PendingNonces>,
     /// The execution time after which no further candidate starts. `None` fills the block
     /// regardless of time.
@@ -58,8 +58,8 @@ pub struct BuildOrder {
 }
 
 impl BuildOrder {
-    /// Returns whether a test method has changed the chain since the order was made. The build is
-    /// then expected to fail.
+    /// Returns whether a test method has changed the chain since this request was made. The build
+    /// is then expected to fail.
     pub fn is_superseded(&self, tip: &Tip) -> bool {
         // Restoring a saved state moves the head before its last step records the command's index.
         tip.command_index != self.command_index
@@ -67,7 +67,7 @@ impl BuildOrder {
     }
 }
 
-/// The part of the pool that a block may take.
+/// The limit on the transactions that one build attempt selects from the pool.
 #[derive(Clone, Copy, Debug)]
 pub enum Cut {
     /// At most this number of transactions.
@@ -78,20 +78,21 @@ pub enum Cut {
 }
 
 impl Cut {
-    /// The cut of the first attempt.
+    /// The limit of the first build attempt, which allows a full block.
     pub const WHOLE: Self = Self::First(BLOCK_TX_COUNT_MAX);
 }
 
 /// A built block that is ready to be proposed.
 #[derive(Debug)]
 pub struct Proposal {
-    /// The block, as the parent of the next one.
+    /// The block in the form on which the next block is built.
     pub block: Arc<UnappliedBlock>,
     /// The encoded log entry.
     pub entry: Bytes,
     /// The decoded log entry.
     pub content: Box<BlockEntry>,
-    /// Whether the block neither removes a transaction from the pool nor helps one that waits.
+    /// Whether the block neither removes a transaction from the pool nor brings a waiting one
+    /// closer to inclusion.
     pub is_empty: bool,
 }
 
@@ -121,19 +122,19 @@ impl<'a> BlockPlan<'a> {
     /// Selects the candidates and the attributes of the block.
     pub fn new(
         chain: &impl ChainView,
-        order: &'a BuildOrder,
+        request: &'a BuildOrder,
         cut: Cut,
     ) -> Result<Self, ReplicaError> {
         let pool = chain.pool_for(SerialStage::Cut);
         let head = chain.head();
         let settings = chain.settings();
         let pool_index = applied_index(chain);
-        let unapplied = above_head(&order.unapplied, &head, order.parent)?;
+        let unapplied = above_head(&request.unapplied, &head, request.parent)?;
         let parent = unapplied.last().map_or(&*head, |block| &block.header).clone();
         let overrides = Overrides::new(chain, head.number, unapplied.len());
-        let attributes = overrides.attributes(chain, order, &parent);
+        let attributes = overrides.attributes(chain, request, &parent);
         let spec = settings.spec();
-        let in_flight = &*order.in_flight;
+        let in_flight = &*request.in_flight;
         let base_fee = next_header(spec, &parent, &attributes).base_fee_per_gas.unwrap_or(0).into();
         let (count_max, too_large) = match cut {
             Cut::First(count) => (count, None),
@@ -143,12 +144,15 @@ impl<'a> BlockPlan<'a> {
         let gas_max = attributes.gas_limit.max(parent.gas_limit);
         let selected = pool.candidates_after(in_flight, priority, base_fee, count_max, gas_max);
         let waits_for_base_fee = pool.waits_for_base_fee(in_flight, base_fee);
-        let new_fork = AdmissionRules::of_new_fork(spec, &parent, attributes.timestamp);
-        let outdated = new_fork.map_or_else(Vec::new, |rules| pool.outdated(in_flight, &rules));
+        let new_hardfork_rules = AdmissionRules::of_new_fork(spec, &parent, attributes.timestamp);
+        let outdated =
+            new_hardfork_rules.map_or_else(Vec::new, |rules| pool.outdated(in_flight, &rules));
         drop(pool);
         let outdated = outdated.into_iter().map(|(id, tx)| (id, tx, DropReason::Invalid));
-        let bare = |tx: Transaction| if tx.is_eip4844() { without_sidecar(&tx) } else { tx };
-        let (ids, candidates) = selected.into_iter().map(|(id, tx)| (id, bare(tx))).unzip();
+        let strip_sidecar =
+            |tx: Transaction| if tx.is_eip4844() { without_sidecar(&tx) } else { tx };
+        let (ids, candidates) =
+            selected.into_iter().map(|(id, tx)| (id, strip_sidecar(tx))).unzip();
         Ok(Self {
             head_number: head.number,
             unapplied,
@@ -164,7 +168,7 @@ impl<'a> BlockPlan<'a> {
         })
     }
 
-    /// Returns the input of execution.
+    /// Returns the chain spec, parent, attributes and candidates for executing the block.
     pub fn input(&self) -> BuildInput<'_> {
         let Self { settings, parent, attributes, candidates, .. } = self;
         BuildInput { spec: settings.spec(), parent, attributes, candidates }
@@ -291,29 +295,29 @@ impl Overrides {
         }
     }
 
-    /// Returns the attributes of the ordered block, with the overrides applied.
+    /// Returns the attributes of the requested block, with the overrides applied.
     fn attributes(
         &self,
         chain: &impl ChainView,
-        order: &BuildOrder,
+        request: &BuildOrder,
         parent: &Sealed<Header>,
     ) -> BlockAttributes {
-        let mut timestamp = order.timestamp;
+        let mut timestamp = request.timestamp;
         if chain.settings().is_for_development() || chain.is_fork() {
-            let block_time_ms = NextBlockContext::of(chain, &order.local).options.block_time_ms;
+            let block_time_ms = NextBlockContext::of(chain, &request.local).options.block_time_ms;
             let earliest = parent.timestamp + u64::from(block_time_ms >= 1000);
-            timestamp = self.controls.timestamp(order.now_ms, parent, earliest);
+            timestamp = self.controls.timestamp(request.now_ms, parent, earliest);
         }
         let timestamp = timestamp.max(chain.settings().earliest_timestamp(parent.number + 1));
-        let plain = block_attributes(chain, &order.local, parent, timestamp, order.origin);
+        let defaults = block_attributes(chain, &request.local, parent, timestamp, request.origin);
         let next = &self.controls.next;
         let beacon_root = |root| next.beacon_root.unwrap_or(root);
         BlockAttributes {
             base_fee: next.base_fee,
             exact_gas_limit: self.controls.gas_limit.is_some(),
-            prev_randao: next.prev_randao.unwrap_or(plain.prev_randao),
-            parent_beacon_block_root: plain.parent_beacon_block_root.map(beacon_root),
-            ..plain
+            prev_randao: next.prev_randao.unwrap_or(defaults.prev_randao),
+            parent_beacon_block_root: defaults.parent_beacon_block_root.map(beacon_root),
+            ..defaults
         }
     }
 }
@@ -337,8 +341,8 @@ impl Default for BlockLimits {
 }
 
 impl BlockLimits {
-    /// Returns the cut with which a block that exceeds the limits is built again, or `None` if the
-    /// block may be proposed.
+    /// Returns the smaller transaction selection with which an oversized block is built again, or
+    /// `None` if the block may be proposed.
     pub fn next_cut(&self, chain: &impl ChainView, proposal: &Proposal) -> Option<Cut> {
         let BlockEntry { receipts, transactions, .. } = &*proposal.content;
         let logs = receipts.iter().flat_map(|receipt| &receipt.logs);
@@ -356,7 +360,7 @@ impl BlockLimits {
     }
 
     /// Returns whether the log entry of the next block is short enough. Edits by test methods
-    /// cannot be cut from a block, so large ones still leave room for transactions, which would
+    /// cannot be left out of a block, so large ones still leave room for transactions, which would
     /// otherwise be dropped as too large for any block.
     fn fits_entry(&self, chain: &impl ChainView, bytes: usize) -> bool {
         bytes <= self.entry_bytes_max

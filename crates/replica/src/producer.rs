@@ -2,170 +2,37 @@
 //!
 //! [`Producer`] connects the [`Leader`] to the chain. It reports changes of the chain and the pool
 //! to the leader, keeps the blocks and submissions in flight, and turns the leader's commands into
-//! log entries, build orders and responses.
+//! log entries, build requests and responses.
 
+mod inputs_and_actions;
 mod instant;
+
+pub use inputs_and_actions::{Action, Input, PendingVerdicts, ProposalId, Verdicts};
 
 use crate::{
     AdmitId, BuildId, BuildOrder, ChainView, ClockReading, Command, EntryResult, Head, Leader,
     LocalOptions, NextBlockContext, Origin, Proposal, ProposalFailure, Ticket, Tip, UnappliedBlock,
-    is_known, next_block::next_base_fee, view::applied_index,
+    next_block::next_base_fee, view::applied_index,
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_eips::eip1559::MIN_PROTOCOL_BASE_FEE;
-use alloy_primitives::{B256, Bytes};
+use alloy_primitives::Bytes;
 use blockraft_primitives::{
-    AdmitBatch, BlockEntry, BlockTiming, ClusterVersion, LogEntry, NodeId, Tick,
+    AdmitBatch, BlockEntry, BlockTiming, ClusterVersion, LogEntry, NodeId,
     limits::{BLOCK_RUN_MS_MAX, BLOCK_RUN_MS_MIN},
 };
 use blockraft_scheduler::Distribution;
-use blockraft_txpool::{AdmissionTimes, PendingNonces, PoolError, PrecheckedBatch, Refusal};
+use blockraft_txpool::{AdmissionTimes, PendingNonces, PoolError, PrecheckedBatch};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
-
-/// The leader's response to a batch: a verdict on each transaction, or the reason why the batch was
-/// not admitted.
-pub type Verdicts = Result<Vec<Result<(), PoolError>>, Refusal>;
 
 /// The pool's verdicts on a proposed batch, or the reason why there are none.
 type AdmitOutcome = Result<Vec<Result<(), PoolError>>, ProposalFailure>;
-
-/// Identifies a proposed entry whose outcome the producer needs.
-#[derive(Clone, Copy, Debug)]
-pub enum ProposalId {
-    /// An `Admit` entry.
-    Admit(AdmitId),
-    /// A `Block` entry.
-    Block(BuildId),
-    /// An `InstantBlock` entry.
-    InstantBlock {
-        /// The id of the entry's batch.
-        admit: AdmitId,
-        /// The id of the entry's block.
-        build: BuildId,
-        /// The number of its transactions.
-        count: usize,
-    },
-}
-
-/// An input of the [`Producer`]. `C` identifies the gateway that waits for a batch.
-#[derive(Debug)]
-pub enum Input<C> {
-    /// Raft's state has changed.
-    Role {
-        /// The term in which this member leads, if it does.
-        term: Option<u64>,
-        /// The leader, if known.
-        leader: Option<NodeId>,
-    },
-    /// The barrier of a term was passed, and the member's clock was compared with a majority's.
-    CaughtUp {
-        /// The barrier's term.
-        term: u64,
-        /// Whether the member is fit to lead.
-        is_fit: bool,
-    },
-    /// A term ended before its barrier was passed.
-    BarrierFailed {
-        /// The barrier's term.
-        term: u64,
-        /// The leader, if known.
-        leader: Option<NodeId>,
-    },
-    /// The member's fitness to lead was checked.
-    Fitness {
-        /// Whether its clock is right and its disks have room.
-        is_fit: bool,
-    },
-    /// Clients can now reach this member.
-    Serving,
-    /// One or more entries were applied.
-    Applied,
-    /// A gateway submitted a batch.
-    Submitted {
-        /// The gateway.
-        client: C,
-        /// The result of [`precheck`](crate::precheck).
-        batch: PrecheckedBatch,
-        /// The index of the last entry in this member's log.
-        last_index: u64,
-    },
-    /// A build has ended, with a block or with a failure.
-    Built(BuildId, Option<Proposal>),
-    /// A proposed entry was applied on this member, or its proposal has failed.
-    Outcome(ProposalId, Result<EntryResult, ProposalFailure>),
-    /// The time of the last [`Action::Wake`] has come.
-    Timer,
-    /// Sent about twice a second, for the checks that depend on time alone.
-    Tick,
-}
-
-/// An output of the [`Producer`]. The caller carries actions out in order.
-#[derive(Debug)]
-pub enum Action<C> {
-    /// Wait until all committed entries are applied, and report [`Input::CaughtUp`] or
-    /// [`Input::BarrierFailed`].
-    Barrier {
-        /// The term that begins.
-        term: u64,
-    },
-    /// Append an entry to the Raft log.
-    Propose {
-        /// If present, the caller reports [`Input::Outcome`] with it.
-        id: Option<ProposalId>,
-        /// The encoded entry.
-        bytes: Bytes,
-        /// The decoded entry, which spares this member the decoding when it applies it.
-        entry: LogEntry,
-    },
-    /// Build a block and report [`Input::Built`].
-    Build(BuildId, BuildOrder),
-    /// Remove the changes of the block with this hash, and of its descendants, from the trie.
-    Abandon(B256),
-    /// Send a gateway the verdicts on its batch.
-    Respond(C, PendingVerdicts),
-    /// Tell a gateway that its batch was not admitted.
-    Refuse(C, Refusal),
-    /// Report [`Input::Timer`] at this time. It replaces any earlier timer.
-    Wake(Tick),
-    /// Transfer leadership, because this member cannot make progress.
-    StepDown {
-        /// The term to give up.
-        term: u64,
-    },
-}
-
-/// The verdicts on a batch before they are merged. Merging searches the chain for each refused
-/// transaction, so it may be slow.
-#[derive(Debug)]
-pub struct PendingVerdicts {
-    batch: PrecheckedBatch,
-    /// The pool's verdicts on the transactions that were proposed.
-    proposed: Vec<Result<(), PoolError>>,
-}
-
-impl PendingVerdicts {
-    /// Returns the number of refused transactions.
-    pub fn refused_count(&self) -> usize {
-        self.batch.refused_count() + self.proposed.iter().filter(|v| v.is_err()).count()
-    }
-
-    /// Returns whether a majority must confirm the leader before the verdicts are sent. A refusal
-    /// writes no log entry, and a paused or partitioned leader may have a stale log.
-    pub fn needs_confirmation(&self) -> bool {
-        self.refused_count() > 0
-    }
-
-    /// Returns one verdict for each transaction of the batch.
-    pub fn merge(self, chain: &impl ChainView) -> Vec<Result<(), PoolError>> {
-        self.batch.verdicts(self.proposed, |hash| is_known(chain, hash))
-    }
-}
 
 /// The state machine that admits transactions and produces blocks while its member leads.
 #[derive(Debug)]
 pub struct Producer<C> {
     leader: Leader,
-    /// This member's number, which its blocks record.
+    /// This member's node number, which its blocks record.
     proposer: NodeId,
     local: LocalOptions,
     /// Whether this member is configured to follow another chain.
@@ -177,14 +44,14 @@ pub struct Producer<C> {
     /// The term in which this member leads, according to Raft.
     term: Option<u64>,
     seen: SeenChain,
-    /// The time of the last fork that was activated since the start. Admission and gas estimates
-    /// follow the head's rules, so an idle chain gets one block of that fork.
+    /// The timestamp of the last hardfork that was activated since the start. Admission and gas
+    /// estimates follow the head's rules, so an idle chain gets one block of that hardfork.
     fork_time: Option<u64>,
     /// The block that was built last, until it is proposed or discarded.
     built: Option<(BuildId, Proposal)>,
     /// The blocks that are proposed and not applied, oldest first.
     proposed: Vec<(BuildId, Arc<UnappliedBlock>)>,
-    /// The nonces that `proposed` uses.
+    /// The sender nonces that the proposed blocks use.
     in_flight: Arc<PendingNonces>,
     waiting: BTreeMap<Ticket, (C, PrecheckedBatch)>,
     next_ticket: Ticket,
@@ -266,8 +133,8 @@ impl<C> Producer<C> {
     /// Removes the batches of expired gateways that have not been proposed yet, and returns those
     /// gateways.
     pub fn withdraw(&mut self, is_expired: impl Fn(&C) -> bool) -> Vec<C> {
-        let withdrawn = self.waiting.extract_if(.., |ticket, (client, _)| {
-            is_expired(client) && self.leader.withdraw(*ticket)
+        let withdrawn = self.waiting.extract_if(.., |submission_id, (client, _)| {
+            is_expired(client) && self.leader.withdraw(*submission_id)
         });
         withdrawn.map(|(_, (client, _))| client).collect()
     }
@@ -301,16 +168,21 @@ impl<C> Producer<C> {
                 self.advance_leader(cx);
             }
             Input::Applied => self.on_applied(cx),
-            Input::Submitted { client, batch, last_index } => {
-                self.on_submitted(cx, client, batch, last_index)
+            Input::Submitted { client, batch, last_index: last_log_index } => {
+                self.on_submitted(cx, client, batch, last_log_index)
             }
-            Input::Built(build, proposal) => self.on_built(cx, build, proposal),
-            Input::Outcome(ProposalId::Admit(admit), outcome) => {
-                self.on_admit(cx, admit, admit_verdicts(outcome));
+            Input::Built(build_id, proposal) => self.on_built(cx, build_id, proposal),
+            Input::Outcome(ProposalId::Admit(proposal_id), outcome) => {
+                self.on_admit(cx, proposal_id, admit_verdicts(outcome));
             }
-            Input::Outcome(ProposalId::Block(build), outcome) => self.on_block(cx, build, outcome),
-            Input::Outcome(ProposalId::InstantBlock { admit, build, count }, outcome) => {
-                self.on_instant_block(cx, admit, count, build, outcome);
+            Input::Outcome(ProposalId::Block(build_id), outcome) => {
+                self.on_block(cx, build_id, outcome)
+            }
+            Input::Outcome(
+                ProposalId::InstantBlock { admit: proposal_id, build: build_id, count },
+                outcome,
+            ) => {
+                self.on_instant_block(cx, proposal_id, count, build_id, outcome);
             }
             Input::Timer => {
                 self.leader.on_timer();
@@ -356,17 +228,17 @@ impl<C> Producer<C> {
         cx: &mut Context<'_, V, C>,
         client: C,
         batch: PrecheckedBatch,
-        last_index: u64,
+        last_log_index: u64,
     ) {
         self.check_room(cx);
-        let ticket = self.next_ticket;
+        let submission_id = self.next_ticket;
         let transactions = batch.passed.clone();
         self.next_ticket += 1;
-        self.waiting.insert(ticket, (client, batch));
-        if self.is_instant(cx, &transactions, last_index) {
-            self.leader.on_submitted_to_idle_pool(ticket, transactions, cx.now);
+        self.waiting.insert(submission_id, (client, batch));
+        if self.is_instant(cx, &transactions, last_log_index) {
+            self.leader.on_submitted_to_idle_pool(submission_id, transactions, cx.now);
         } else {
-            self.leader.on_submitted(ticket, transactions);
+            self.leader.on_submitted(submission_id, transactions);
         }
         self.advance_leader(cx);
     }
@@ -374,35 +246,35 @@ impl<C> Producer<C> {
     fn on_built<V: ChainView>(
         &mut self,
         cx: &mut Context<'_, V, C>,
-        build: BuildId,
+        build_id: BuildId,
         proposal: Option<Proposal>,
     ) {
         self.follow_commands(cx);
         let Some(mut proposal) = proposal else {
-            self.leader.on_build_failed(build, cx.now);
+            self.leader.on_build_failed(build_id, cx.now);
             return self.advance_leader(cx);
         };
-        if self.leader.is_overdue(build) && !instant::bind_to_pool(cx.chain, &mut proposal) {
+        if self.leader.is_overdue(build_id) && !instant::bind_to_pool(cx.chain, &mut proposal) {
             cx.actions.push(Action::Abandon(proposal.block.header.hash()));
-            self.leader.on_build_failed(build, cx.now);
+            self.leader.on_build_failed(build_id, cx.now);
             return self.advance_leader(cx);
         }
         let head = head_of(&proposal.block.header);
-        let empty = proposal.is_empty;
-        self.built = Some((build, proposal));
-        self.leader.on_block_built(build, head, empty, cx.now);
+        let is_empty = proposal.is_empty;
+        self.built = Some((build_id, proposal));
+        self.leader.on_block_built(build_id, head, is_empty, cx.now);
         self.advance_leader(cx);
     }
 
     fn on_admit<V: ChainView>(
         &mut self,
         cx: &mut Context<'_, V, C>,
-        admit: AdmitId,
+        proposal_id: AdmitId,
         outcome: AdmitOutcome,
     ) {
         match outcome {
-            Ok(verdicts) => self.leader.on_admit_applied(admit, verdicts),
-            Err(failure) => self.leader.on_admit_failed(admit, failure),
+            Ok(verdicts) => self.leader.on_admit_applied(proposal_id, verdicts),
+            Err(failure) => self.leader.on_admit_failed(proposal_id, failure),
         }
         self.advance_leader(cx);
     }
@@ -410,7 +282,7 @@ impl<C> Producer<C> {
     fn on_block<V: ChainView>(
         &mut self,
         cx: &mut Context<'_, V, C>,
-        build: BuildId,
+        build_id: BuildId,
         outcome: Result<EntryResult, ProposalFailure>,
     ) {
         let failure = match outcome {
@@ -420,13 +292,13 @@ impl<C> Producer<C> {
             Ok(_) => ProposalFailure::NotProposed { leader: None },
         };
         self.follow_commands(cx);
-        self.leader.on_proposal_failed(build, failure, cx.now);
+        self.leader.on_proposal_failed(build_id, failure, cx.now);
         self.advance_leader(cx);
     }
 
     fn on_tick<V: ChainView>(&mut self, cx: &mut Context<'_, V, C>) {
         self.fork_time = self.activated_fork(cx.chain, cx.now.unix_ms);
-        // On a fork, transactions that waited for base values may be executable now.
+        // On a forked chain, transactions that waited for base values may be executable now.
         if cx.chain.is_fork() {
             self.on_applied(cx)
         } else {
@@ -443,16 +315,16 @@ impl<C> Producer<C> {
         }
     }
 
-    /// Returns the time of the last fork that the wall clock has reached since the start. On a
-    /// development chain, the chain's own clock must have reached it too, and blocks must be
+    /// Returns the timestamp of the last hardfork that the wall clock has reached since the start.
+    /// On a development chain, the chain's own clock must have reached it too, and blocks must be
     /// produced automatically.
     fn activated_fork(&self, chain: &impl ChainView, now_ms: u64) -> Option<u64> {
         let chain_time = chain.development().controls.timestamp(now_ms, &chain.head(), 0);
         let elapsed = self.started_ms / 1000..=chain_time.min(now_ms / 1000);
-        let forks = chain.settings().forks().into_iter();
-        let forks = forks.filter(|(key, at)| key.ends_with("Time") && elapsed.contains(at));
+        let hardforks = chain.settings().forks().into_iter();
+        let hardforks = hardforks.filter(|(key, at)| key.ends_with("Time") && elapsed.contains(at));
         let is_automatic = |_: &u64| !NextBlockContext::of(chain, &self.local).timing().on_demand;
-        forks.map(|(_, at)| at).max().filter(is_automatic)
+        hardforks.map(|(_, at)| at).max().filter(is_automatic)
     }
 
     /// Reports a new command of a test method before the result of a build or a proposal. A block
@@ -468,11 +340,12 @@ impl<C> Producer<C> {
     fn follow_chain<V: ChainView>(&mut self, cx: &mut Context<'_, V, C>) {
         let tip = Tip::of(cx.chain);
         let mut timing = NextBlockContext::of(cx.chain, &self.local).timing();
-        let needs_fork_block = self.fork_time > Some(tip.header.timestamp);
+        let needs_hardfork_block = self.fork_time > Some(tip.header.timestamp);
         let head = head_of(&tip.header);
-        let mut requested = tip.requested_blocks.max(needs_fork_block.into());
+        let mut requested = tip.requested_blocks.max(needs_hardfork_block.into());
         if cx.chain.settings().expects_foreign_blocks(self.has_upstream) {
-            (timing.on_demand, requested) = (true, 0);
+            timing.on_demand = true;
+            requested = 0;
         }
         if self.seen.timing.is_some_and(|seen| seen != timing) {
             self.seen.timing = Some(timing);
@@ -517,33 +390,42 @@ impl<C> Producer<C> {
         }
     }
 
-    /// Turns the leader's commands into actions. It follows every report to the leader.
+    /// Turns the leader's commands into actions. It must be called after every event that is
+    /// reported to the leader.
     fn advance_leader<V: ChainView>(&mut self, cx: &mut Context<'_, V, C>) {
         for command in self.leader.advance(cx.now) {
             match command {
                 Command::Barrier { term } => cx.actions.push(Action::Barrier { term }),
-                Command::ProposeAdmit { admit, batch } => self.propose_batch(cx, admit, batch),
-                Command::BuildBlock { build, parent, timestamp } => {
-                    let order = self.order(cx.now, build, parent, timestamp);
-                    cx.actions.push(Action::Build(build, order));
+                Command::ProposeAdmit { admit: proposal_id, batch } => {
+                    self.propose_batch(cx, proposal_id, batch)
                 }
-                Command::ProposeBlock { build } => self.propose_block(cx, build),
-                Command::BuildInstantBlock { build, parent, timestamp, transactions } => {
-                    let order = self.order(cx.now, build, parent, timestamp);
-                    let order = BuildOrder { batch: Some(transactions), ..order };
-                    cx.actions.push(Action::Build(build, order));
+                Command::BuildBlock { build: build_id, parent, timestamp } => {
+                    let request = self.order(cx.now, build_id, parent, timestamp);
+                    cx.actions.push(Action::Build(build_id, request));
                 }
-                Command::ProposeInstantBlock { admit, batch, build } => {
-                    self.propose_instant_block(cx, admit, batch, build);
+                Command::ProposeBlock { build: build_id } => self.propose_block(cx, build_id),
+                Command::BuildInstantBlock { build: build_id, parent, timestamp, transactions } => {
+                    let request = self.order(cx.now, build_id, parent, timestamp);
+                    let request = BuildOrder { batch: Some(transactions), ..request };
+                    cx.actions.push(Action::Build(build_id, request));
                 }
-                Command::DiscardBlock { build } => cx.actions.extend(self.discard(build)),
-                Command::Reply { ticket, verdicts } => {
-                    cx.actions.extend(self.waiting.remove(&ticket).map(|(client, batch)| {
-                        Action::Respond(client, PendingVerdicts { batch, proposed: verdicts })
-                    }));
+                Command::ProposeInstantBlock { admit: proposal_id, batch, build: build_id } => {
+                    self.propose_instant_block(cx, proposal_id, batch, build_id);
+                }
+                Command::DiscardBlock { build: build_id } => {
+                    cx.actions.extend(self.discard(build_id))
+                }
+                Command::Reply { ticket: submission_id, verdicts } => {
+                    cx.actions.extend(self.waiting.remove(&submission_id).map(
+                        |(client, batch)| {
+                            Action::Respond(client, PendingVerdicts { batch, proposed: verdicts })
+                        },
+                    ));
                 }
                 Command::Refuse { tickets, refusal } => {
-                    let refused = tickets.iter().filter_map(|ticket| self.waiting.remove(ticket));
+                    let refused = tickets
+                        .iter()
+                        .filter_map(|submission_id| self.waiting.remove(submission_id));
                     cx.actions.extend(refused.map(|(client, _)| Action::Refuse(client, refusal)));
                 }
                 Command::Wake { at } => cx.actions.push(Action::Wake(at)),
@@ -561,27 +443,38 @@ impl<C> Producer<C> {
     fn propose_batch<V: ChainView>(
         &mut self,
         cx: &mut Context<'_, V, C>,
-        admit: AdmitId,
+        proposal_id: AdmitId,
         batch: AdmitBatch,
     ) {
         let bytes = batch.encode_entry();
-        let id = Some(ProposalId::Admit(admit));
+        let id = Some(ProposalId::Admit(proposal_id));
         let entry = LogEntry::Admit(batch);
         cx.actions.push(Action::Propose { id, bytes, entry });
     }
 
-    fn order(&self, now: ClockReading, build: BuildId, parent: Head, timestamp: u64) -> BuildOrder {
-        assert_eq!(self.leading_term(), Some(build.term), "no block is built before the barrier");
+    fn order(
+        &self,
+        now: ClockReading,
+        build_id: BuildId,
+        parent: Head,
+        timestamp: u64,
+    ) -> BuildOrder {
+        assert_eq!(
+            self.leading_term(),
+            Some(build_id.term),
+            "no block is built before the barrier"
+        );
         // A block that a client requested has no time limit, because it must include every
         // transaction that fits.
-        let timed = self.seen.timing.filter(|p| !p.on_demand && self.seen.requested_blocks == 0);
+        let timed =
+            self.seen.timing.filter(|timing| !timing.on_demand && self.seen.requested_blocks == 0);
         let run_ms =
             timed.map(|timing| timing.block_time_ms.clamp(BLOCK_RUN_MS_MIN, BLOCK_RUN_MS_MAX));
         BuildOrder {
             parent: parent.hash,
             timestamp,
             now_ms: now.unix_ms,
-            origin: Origin { term: build.term, proposer: self.proposer },
+            origin: Origin { term: build_id.term, proposer: self.proposer },
             local: self.local,
             unapplied: self.proposed.iter().map(|(_, block)| block.clone()).collect(),
             in_flight: self.in_flight.clone(),
@@ -592,8 +485,8 @@ impl<C> Producer<C> {
     }
 
     /// Records the built block as proposed, and returns its encoded and its decoded entry.
-    fn mark_proposed(&mut self, build: BuildId) -> (Bytes, Box<BlockEntry>) {
-        let built = self.built.take_if(|(id, _)| *id == build);
+    fn mark_proposed(&mut self, build_id: BuildId) -> (Bytes, Box<BlockEntry>) {
+        let built = self.built.take_if(|(id, _)| *id == build_id);
         let (_, Proposal { block, entry: bytes, content, .. }) =
             built.expect("the leader proposes a block in the step that reports it");
         let parent = block.header.parent_hash;
@@ -601,30 +494,30 @@ impl<C> Producer<C> {
             self.proposed.iter().all(|(_, other)| other.header.parent_hash != parent),
             "a second block is proposed on a parent only after the log has refused the first"
         );
-        self.proposed.push((build, block));
+        self.proposed.push((build_id, block));
         self.retain_proposed(|_, _| true);
         (bytes, content)
     }
 
-    fn propose_block<V: ChainView>(&mut self, cx: &mut Context<'_, V, C>, build: BuildId) {
-        let (bytes, content) = self.mark_proposed(build);
-        let id = Some(ProposalId::Block(build));
+    fn propose_block<V: ChainView>(&mut self, cx: &mut Context<'_, V, C>, build_id: BuildId) {
+        let (bytes, content) = self.mark_proposed(build_id);
+        let id = Some(ProposalId::Block(build_id));
         let entry = LogEntry::Block(content);
         cx.actions.push(Action::Propose { id, bytes, entry });
     }
 
-    /// Forgets a block that will not join the chain, whether or not it was proposed.
-    fn discard(&mut self, build: BuildId) -> Option<Action<C>> {
-        let built = self.built.take_if(|(id, _)| *id == build).map(|(_, built)| built.block);
-        let proposed = self.proposed.iter().find(|(id, _)| *id == build).map(|(_, block)| block);
+    /// Discards a block that will not join the chain, whether or not it was proposed.
+    fn discard(&mut self, build_id: BuildId) -> Option<Action<C>> {
+        let built = self.built.take_if(|(id, _)| *id == build_id).map(|(_, built)| built.block);
+        let proposed = self.proposed.iter().find(|(id, _)| *id == build_id).map(|(_, block)| block);
         let hash = built.as_ref().or(proposed)?.header.hash();
-        self.retain_proposed(|id, _| id != build);
+        self.retain_proposed(|id, _| id != build_id);
         Some(Action::Abandon(hash))
     }
 
     /// Removes proposed blocks, and recomputes the nonces of the remaining ones.
-    fn retain_proposed(&mut self, is_kept: impl Fn(BuildId, &UnappliedBlock) -> bool) {
-        self.proposed.retain(|(build, block)| is_kept(*build, block));
+    fn retain_proposed(&mut self, is_retained: impl Fn(BuildId, &UnappliedBlock) -> bool) {
+        self.proposed.retain(|(build_id, block)| is_retained(*build_id, block));
         let mut in_flight = PendingNonces::new();
         for (_, block) in &self.proposed {
             in_flight.add(&block.transactions);

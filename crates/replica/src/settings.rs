@@ -20,8 +20,8 @@ pub(crate) fn step(chain: &impl ChainView, position: LogPosition, entry: Setting
             record.leaderships.record_settings(position.index, &encoded);
             Update {
                 pool: match &record.allowlists {
-                    lists if lists.is_open() => PoolUpdate::None,
-                    lists => PoolUpdate::RemoveUnauthorized(lists.clone()),
+                    allowlists if allowlists.is_open() => PoolUpdate::None,
+                    allowlists => PoolUpdate::RemoveUnauthorized(allowlists.clone()),
                 },
                 settings: Some(Arc::new(record)),
                 event: Some(ChainEvent::SettingsChanged(Box::new(entry.content))),

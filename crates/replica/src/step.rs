@@ -1,4 +1,4 @@
-//! The atomic steps of the state machine.
+//! The atomic steps in which log entries are applied.
 //!
 //! A step that changes the pool has an `apply` method. The caller holds the pool's write lock from
 //! that call until it has stored the result, so a transaction is always in the pool or in the
@@ -17,7 +17,7 @@ use blockraft_primitives::{
 use blockraft_txpool::{AdmissionRules, Pool};
 use std::sync::Arc;
 
-/// One step of an entry.
+/// A part of a log entry's effect that is applied and stored atomically.
 #[derive(Debug)]
 pub enum Step {
     /// Change the pool, the settings or the development state, and keep the head.
@@ -30,13 +30,14 @@ pub enum Step {
     Unwind(Box<Unwind>),
     /// Replace the whole chain.
     Restart(Box<Restart>),
-    /// Store values of a fork's base. The first value of a key stands.
+    /// Store values that were fetched from a forked chain. A key's first value is never
+    /// overwritten.
     BaseValues(Vec<BaseValue>),
     /// Store the safe and finalized blocks together with the next step.
     Finality(Finality),
-    /// Keep a payload that a consensus client may make the head.
+    /// Store a payload that a consensus client may make the head.
     Payload(Box<NamedPayload>),
-    /// Keep a consensus client's request to build a payload.
+    /// Store a consensus client's request to build a payload.
     Build(Box<PayloadBuild>),
 }
 
@@ -46,12 +47,13 @@ impl From<Update> for Step {
     }
 }
 
-/// The effects of a step.
+/// The effects of an applied step: the changes to store, the event to publish and the entry's
+/// result.
 #[derive(Debug)]
 pub struct Applied {
     /// The changes to store.
     pub step: AppliedStep,
-    /// The notification to send once they are stored.
+    /// The notification to send once the changes are stored.
     pub event: Option<ChainEvent>,
     /// The response to the proposer, or `None` if the entry has more steps.
     pub result: Option<EntryResult>,
@@ -85,7 +87,7 @@ pub(crate) enum PoolUpdate {
     Expire {
         below: AdmissionId,
     },
-    /// Removes the transactions that the lists do not allow.
+    /// Removes the transactions that the allowlists do not allow.
     RemoveUnauthorized(Allowlists),
     /// Updates the senders whose accounts a test method has edited.
     Edit(StateDiff),
@@ -139,7 +141,7 @@ impl Update {
                 changes
             }
             PoolUpdate::Expire { below } => pool.expire(index, below),
-            PoolUpdate::RemoveUnauthorized(lists) => pool.remove_unauthorized(&lists),
+            PoolUpdate::RemoveUnauthorized(allowlists) => pool.remove_unauthorized(&allowlists),
             PoolUpdate::Edit(diff) => pool.apply_diff(index, &diff),
             PoolUpdate::Drop { hash, sender } => {
                 let (dropped, changes) = pool.drop_transactions(index, |tx| {
@@ -218,7 +220,7 @@ impl Append {
         let parent = (header.number - 1, header.parent_hash);
         assert_eq!(parent, (head.number, head.hash()), "a block is appended only to its parent");
         let index = self.position.index;
-        let announce: Option<fn(Arc<SealedBlock>) -> ChainEvent> = match self.body {
+        let make_event: Option<fn(Arc<SealedBlock>) -> ChainEvent> = match self.body {
             Body::Own(_) | Body::Payload(_) => Some(ChainEvent::BlockAdded),
             Body::Instant(_) => Some(ChainEvent::InstantBlockAdded),
             Body::Restored(_) => None,
@@ -241,7 +243,7 @@ impl Append {
                 (payload_block(entry, self.hash), changes, None)
             }
         };
-        let event = announce.map(|event| event(block.block.clone()));
+        let event = make_event.map(|event| event(block.block.clone()));
         let step = AppliedStep {
             applied: position_after(chain, pool, self.is_last.then_some(self.position)),
             block: Some(block),
@@ -255,8 +257,8 @@ impl Append {
 
 fn own_block(entry: BlockEntry, hash: B256, transactions: Vec<Transaction>) -> CommittedBlock {
     let BlockEntry { header, receipts, diff, access_list, .. } = entry;
-    // A cluster's own blocks have no withdrawals, but they have an empty list if the fork requires
-    // one.
+    // A cluster's own blocks have no withdrawals, but they have an empty list if the hardfork
+    // requires one.
     let withdrawals = header.withdrawals_root.map(|_| Withdrawals::default());
     let header = Sealed::new_unchecked(header, hash);
     let block = SealedBlock { header, transactions, receipts, ommers: Vec::new(), withdrawals };
@@ -272,7 +274,7 @@ fn payload_block(entry: PayloadEntry, hash: B256) -> CommittedBlock {
     CommittedBlock { block: Arc::new(block), diff: Arc::new(diff), access_list }
 }
 
-/// A block of a saved state whose state root is not known yet.
+/// A step that restores a block from a saved state. The block's state root is not known yet.
 #[derive(Debug)]
 pub struct Restore {
     pub(crate) position: LogPosition,
@@ -298,7 +300,7 @@ impl Restore {
 /// A step that makes an ancestor, or the head itself, the new head.
 #[derive(Debug)]
 pub struct Unwind {
-    /// The new head.
+    /// The header of the block that becomes the head.
     pub target: Sealed<Header>,
     position: LogPosition,
     /// The blocks above the target, oldest first.
@@ -344,8 +346,9 @@ impl Unwind {
             Some(pooled) => pool.replace(position.index, pooled, account_of, &rules),
             None => {
                 // The upstream of a followed chain keeps the pool.
-                let own = removed.iter().filter(|_| !settings.is_following());
-                let returned = own.flat_map(|block| block.transactions.iter().cloned());
+                let returning_blocks = removed.iter().filter(|_| !settings.is_following());
+                let returned =
+                    returning_blocks.flat_map(|block| block.transactions.iter().cloned());
                 pool.unwind(position.index, returned.collect(), account_of, &rules)
             }
         })?;
@@ -366,7 +369,8 @@ pub struct Restart {
 }
 
 impl Restart {
-    /// Returns the step that replaces this one if the member lacks the base of the new chain.
+    /// Returns the step that replaces this one if the member cannot read the forked state of the
+    /// new chain.
     pub fn refusal(&self, reason: &str) -> Update {
         Update::command(self.update.position, DevelopmentOutcome::Refused(reason.to_owned()))
     }

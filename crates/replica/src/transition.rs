@@ -9,7 +9,7 @@ use crate::{
 use blockraft_primitives::{BaseValue, EntryError, Finality, LogEntry, LogPosition, RestoredBlock};
 use std::{collections::VecDeque, sync::Arc};
 
-/// The steps of one entry that remain to be carried out.
+/// The steps of one log entry that remain to be applied.
 ///
 /// The caller takes a step with [`Self::next_step`], stores its result, and repeats until a step
 /// returns the entry's result.
@@ -41,7 +41,7 @@ impl Transition {
     /// Decides the steps of the entry at `position`. Changes nothing.
     ///
     /// # Errors
-    /// This member cannot read what the entry needs, or cannot run the block's fork.
+    /// This member cannot read what the entry needs, or does not support the block's hardfork.
     ///
     /// # Panics
     /// If the entry is already applied.
@@ -125,8 +125,8 @@ impl Transition {
         self.steps.iter().any(|step| matches!(step, Step::Unwind(_) | Step::Restart(_)))
     }
 
-    /// Returns the safe and finalized blocks that the entry sets. Clients are told of them after
-    /// the last step.
+    /// Returns the safe and finalized blocks that the entry sets. Clients are notified of them
+    /// after the last step.
     pub fn finality(&self) -> Option<Finality> {
         self.finality
     }

@@ -6,10 +6,10 @@ use alloy_primitives::B256;
 use blockraft_primitives::{DiffIndex, DiffLayer, LayeredState, StateDiff, Transaction};
 use std::sync::{Arc, OnceLock};
 
-/// A block between being built and being applied.
+/// A block that the leader has built and not yet applied.
 #[derive(Debug)]
 pub struct UnappliedBlock {
-    /// The complete header.
+    /// The sealed header, including the state root.
     pub header: Sealed<Header>,
     /// The included transactions.
     pub transactions: Vec<Transaction>,

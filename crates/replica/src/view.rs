@@ -9,7 +9,8 @@ use blockraft_primitives::{
 use blockraft_txpool::{Pool, PoolWorkers};
 use std::{ops::Deref, sync::Arc};
 
-/// A stage of a transaction's path that holds the pool's lock.
+/// A stage of transaction processing that holds the pool's lock. The node measures the time of
+/// each.
 #[derive(Clone, Copy, Debug)]
 pub enum SerialStage {
     /// The leader checks a batch before it proposes it.
@@ -22,12 +23,12 @@ pub enum SerialStage {
     Include,
 }
 
-/// A member's chain, as of the last step that it has stored.
+/// Read access to a member's chain, as of the last step that it has stored.
 pub trait ChainView {
     /// A reader of the state after one block.
     type State: StateReader;
 
-    /// Returns the position in the log.
+    /// Returns the position of the last applied log entry, and the next admission id.
     fn applied(&self) -> AppliedPosition;
 
     /// Returns the index of the last applied entry.
@@ -67,7 +68,8 @@ pub trait ChainView {
     /// exists, the pool, the head, the settings and the development state belong to one log index.
     fn pool(&self) -> impl Deref<Target = Pool>;
 
-    /// Like [`Self::pool`]. A node adds the lifetime of the guard to the time of the stage.
+    /// Locks the pool like [`Self::pool`], and attributes the time for which the lock is held to a
+    /// stage.
     fn pool_for(&self, _stage: SerialStage) -> impl Deref<Target = Pool> {
         self.pool()
     }
@@ -78,7 +80,7 @@ pub trait ChainView {
         None
     }
 
-    /// Returns whether the state continues that of another chain.
+    /// Returns whether this chain was forked from another chain, whose state it continues.
     fn is_fork(&self) -> bool;
 }
 
@@ -93,8 +95,8 @@ pub(crate) fn head_state<C: ChainView>(chain: &C) -> Result<C::State, StateError
     chain.state(number, chain.development().edits_on(number).map(|edits| edits.index.clone()))
 }
 
-/// Converts a block's changes to the form that the chain stores. A fork marks the keys that hide a
-/// value of its base.
+/// Converts a block's changes to the form that the chain stores. A forked chain adds tombstones for
+/// the keys that hide a base value.
 pub(crate) fn stored_changes(
     chain: &impl ChainView,
     diff: StateDiff,

@@ -12,8 +12,8 @@ impl Append {
     /// Returns `None` for a block from outside the cluster. Its root was verified before it was
     /// proposed, so this member is wrong.
     ///
-    /// The step records the rejection in the leaderships, which tells this member's state from that
-    /// of a leader that has applied the block.
+    /// The step records the rejection in the leadership table, which distinguishes this member's
+    /// state from that of a leader that has applied the block.
     pub fn rejection(
         &self,
         chain: &impl ChainView,

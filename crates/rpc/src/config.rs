@@ -1,4 +1,4 @@
-//! The server's settings.
+//! Configuration of the RPC server.
 
 use crate::{AdminKey, CertificateSource, JwtSecret};
 use alloy_signer_local::PrivateKeySigner;
@@ -19,12 +19,13 @@ use tokio::{
 /// Renders all metrics in Prometheus' text format.
 pub type MetricsSource = dyn Fn() -> String + Send + Sync;
 
-/// The configuration of the server. Limits are in `blockraft_primitives::limits`.
+/// The configuration of the RPC server. Limits are in `blockraft_primitives::limits`.
 #[derive(Clone)]
 pub struct RpcConfig {
-    /// Address of the one port for HTTP and WebSocket.
+    /// The listen address of the public port, which serves both HTTP and WebSocket.
     pub listen: SocketAddr,
-    /// Origins that browsers may call from; `*` for any, empty for none but the local machine.
+    /// Origins that browsers may call from; `*` allows any, and an empty list only the local
+    /// machine.
     pub cors_origins: Vec<String>,
     /// Host names that clients may use in addition to the local ones. `*` allows any.
     pub hosts: Vec<String>,
@@ -34,26 +35,26 @@ pub struct RpcConfig {
     pub namespaces: Vec<String>,
     /// The maximum number of open connections.
     pub connection_count_max: usize,
-    /// The runtime of reads and of all connections but the first few, if the caller's runtime has
-    /// only one thread.
+    /// A separate runtime for reads and for all but the first few connections. Set it if the
+    /// caller's runtime has only one thread.
     pub runtime: Option<Handle>,
-    /// Time limits for clients.
+    /// Timeouts of client connections and batches.
     pub timeouts: Timeouts,
     /// The result of `web3_clientVersion`.
     pub client_version: String,
     /// The first eight digits of the commit that the program was built from; empty if they are not
     /// known.
     pub commit: String,
-    /// Threads that reads may occupy at once.
+    /// The number of threads that reads may occupy at once.
     pub read_worker_count: usize,
-    /// Threads that EVM runs (such as `eth_call`) and proofs may occupy at once.
+    /// The number of threads that EVM calls (such as `eth_call`) and proofs may occupy at once.
     pub call_worker_count: usize,
-    /// Renders `GET /metrics`; without it there is no such page.
+    /// Renders `GET /metrics`; `None` disables that endpoint.
     pub metrics: Option<Arc<MetricsSource>>,
-    /// Whether to serve the live page of the cluster at `/`, with its events.
+    /// Whether to serve the cluster's web UI at `/`, and its event stream.
     pub ui: bool,
-    /// The safe and finalized blocks that a consensus client last named; `None` where every
-    /// committed block is.
+    /// The safe and finalized blocks from a consensus client's last forkchoice update; `None` if
+    /// every committed block is final.
     pub finality: Option<watch::Receiver<Finality>>,
     /// Keys that the node signs with for its clients: those of a development chain's accounts.
     /// Without keys there are no signing methods.
@@ -63,7 +64,7 @@ pub struct RpcConfig {
     pub builds_test_blocks: bool,
     /// If set, the key that test methods and signing methods require.
     pub test_key: Option<crate::TestKey>,
-    /// The `perm_` methods; `None` serves none.
+    /// The configuration of the `perm_` methods; `None` disables them.
     pub admin: Option<AdminConfig>,
     /// A program that runs [`host_scripts`](crate::host_scripts) when its first argument is
     /// `host-scripts`. JavaScript tracers are not available without it.
@@ -73,10 +74,10 @@ pub struct RpcConfig {
     /// Receives a line for each transaction and block, see
     /// [`RunningRpc::tell_activity`](crate::RunningRpc::tell_activity).
     pub activity: Option<mpsc::Sender<ActivityLine>>,
-    /// Clients of the public port wait until
+    /// Whether the public port delays serving clients until the call of
     /// [`RunningRpc::admit_clients`](crate::RunningRpc::admit_clients).
     pub holds_clients: bool,
-    /// The Engine API on a port of its own; `None` serves none.
+    /// The configuration of the Engine API, which has a separate port; `None` disables it.
     pub engine: Option<EngineConfig>,
 }
 
@@ -87,7 +88,7 @@ impl fmt::Debug for RpcConfig {
 }
 
 impl RpcConfig {
-    /// Serves at `listen`, to local clients, without metrics.
+    /// Returns the default configuration, which serves local clients at `listen`, without metrics.
     pub fn new(listen: SocketAddr) -> Self {
         Self {
             listen,
@@ -121,7 +122,7 @@ impl RpcConfig {
 /// The configuration of the `perm_` methods.
 #[derive(Clone)]
 pub struct AdminConfig {
-    /// The key that they require.
+    /// The key that clients must send to call `perm_` methods.
     pub key: AdminKey,
     /// The service that changes the allowlist.
     pub allowlists: Arc<dyn AllowlistBackend>,
@@ -133,7 +134,7 @@ impl fmt::Debug for AdminConfig {
     }
 }
 
-/// Time limits of a port.
+/// The timeouts of an RPC port.
 #[derive(Clone, Copy, Debug)]
 pub struct Timeouts {
     /// Maximum time from the end of one request to the end of the next request's headers.
@@ -142,7 +143,7 @@ pub struct Timeouts {
     pub request_body: Duration,
     /// Maximum time for which a client may read none of its pending responses.
     pub stall: Duration,
-    /// Maximum time for a whole batch.
+    /// Maximum time to execute a whole JSON-RPC batch.
     pub batch: Duration,
 }
 
@@ -157,13 +158,13 @@ impl Default for Timeouts {
     }
 }
 
-/// Reads the wall clock: seconds since 1970.
+/// Returns the current Unix time in seconds.
 pub type UnixClock = dyn Fn() -> u64 + Send + Sync;
 
 /// The configuration of the Engine API.
 #[derive(Clone)]
 pub struct EngineConfig {
-    /// The listen address of this port.
+    /// The listen address of the Engine API.
     pub listen: SocketAddr,
     /// The JWT secret that node and consensus client share.
     pub secret: JwtSecret,
@@ -171,9 +172,9 @@ pub struct EngineConfig {
     pub hosts: Vec<String>,
     /// The clock against which the age of a token is checked.
     pub clock: Arc<UnixClock>,
-    /// Receives the calls in their order of arrival.
+    /// Receives the Engine API calls in their order of arrival.
     pub calls: mpsc::Sender<EngineCall>,
-    /// The commit that the node was built from, as `engine_getClientVersionV1` names it: `0x` and
+    /// The commit that the node was built from, as `engine_getClientVersionV1` reports it: `0x` and
     /// eight digits.
     pub commit: String,
 }

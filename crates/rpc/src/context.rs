@@ -1,4 +1,4 @@
-//! The state that methods read, the threads that they run on, and the clients that they serve.
+//! The context of RPC methods: shared state, worker threads, and client connections.
 
 pub(crate) mod abandonment;
 pub(crate) mod admin_key;

@@ -3,7 +3,7 @@
 //! Every call passes a stack of jsonrpsee middleware:
 //!
 //! ```text
-//! parse -> Batches -> Metrics -> ReadPermits -> Fork -> MethodService -> the method's callback
+//! parse -> batches -> metrics -> read permits -> fork routing -> the method's callback
 //! ```
 //!
 //! No layer matches on the name of a method: each reads the method's declaration.
@@ -46,8 +46,8 @@ use std::{sync::Arc, time::Duration};
 /// A call, a notification, or an invalid request.
 type Entry<'a> = Result<BatchEntry<'a>, BatchEntryErr<'a>>;
 
-/// A layer below [`Batches`]. Its `batch` gets calls that may run together, and returns one
-/// response for each, in order.
+/// A middleware layer or service below [`Batches`]. Its `batch` gets calls that may run together,
+/// and returns one response for each, in order.
 trait Service:
     RpcServiceT<
         MethodResponse = MethodResponse,
@@ -117,7 +117,7 @@ impl Dispatcher {
     }
 }
 
-/// Returns the response to a request whose id is not known.
+/// Returns an error response with a null id, for a request whose id is not known.
 pub(crate) fn error_response(error: RpcError) -> String {
     into_text(MethodResponse::error(Id::Null, error))
 }
@@ -127,7 +127,7 @@ fn reject(invalid: BatchEntryErr<'_>) -> MethodResponse {
     MethodResponse::error(id, error)
 }
 
-/// Returns the call that carries a notification out.
+/// Converts a notification to a call with a null id, so that it can be executed.
 fn as_call(notification: Notification<'_>) -> Request<'_> {
     let Notification { jsonrpc, method, params, extensions } = notification;
     Request { jsonrpc, id: Id::Null, method, params, extensions }

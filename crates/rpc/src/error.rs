@@ -18,7 +18,7 @@ use std::fmt;
 /// The result of a method.
 pub(crate) type RpcResult<T> = Result<T, RpcError>;
 
-/// geth's code for an error without one of its own.
+/// geth's default error code, for errors that have no specific one.
 pub(crate) const SERVER: i32 = -32000;
 /// EIP-1474: the requested resource does not exist.
 pub(crate) const RESOURCE_NOT_FOUND: i32 = -32001;
@@ -26,11 +26,11 @@ pub(crate) const RESOURCE_NOT_FOUND: i32 = -32001;
 pub(crate) const PRUNED_HISTORY: i32 = 4444;
 /// No leader, or the outcome is not known: the request may be sent again.
 pub(crate) const UNAVAILABLE: i32 = -32002;
-/// The response would be too long.
+/// The response would exceed the size limit.
 pub(crate) const RESPONSE_TOO_LARGE: i32 = -32003;
-/// More subscriptions than one connection may have.
+/// The connection has reached its subscription limit.
 pub(crate) const TOO_MANY_SUBSCRIPTIONS: i32 = -32006;
-/// The request is longer than it may be.
+/// The request exceeds the size limit.
 pub(crate) const REQUEST_TOO_BIG: i32 = -32007;
 /// Besu: the sender is not in the allowlist.
 const SENDER_NOT_AUTHORIZED: i32 = -32007;
@@ -40,37 +40,37 @@ pub(crate) const UNAUTHORIZED: i32 = -40100;
 pub(crate) const PARSE_ERROR: i32 = -32700;
 /// The JSON is not a valid request.
 pub(crate) const INVALID_REQUEST: i32 = -32600;
-/// No such method.
+/// The method does not exist or is not served.
 pub(crate) const METHOD_NOT_FOUND: i32 = -32601;
 /// The parameters are invalid.
 pub(crate) const INVALID_PARAMS: i32 = -32602;
-/// The node's own fault.
+/// An internal error of the node, which the request did not cause.
 pub(crate) const INTERNAL: i32 = -32603;
 /// A reverted call; `data` is what it returned.
 pub(crate) const REVERT: i32 = 3;
-/// A simulated call that ended without reverting.
+/// A simulated call halted with an EVM error other than a revert.
 pub(crate) const VM_ERROR: i32 = -32015;
-/// `eth_simulateV1`: the nonce is used.
+/// `eth_simulateV1`: the nonce has already been used.
 pub(crate) const NONCE_TOO_LOW: i32 = -38010;
 /// `eth_simulateV1`: the nonce leaves a gap.
 pub(crate) const NONCE_TOO_HIGH: i32 = -38011;
 /// `eth_simulateV1`: the price is below the base fee.
 pub(crate) const BASE_FEE_TOO_LOW: i32 = -38012;
-/// `eth_simulateV1`: less gas than any such transaction uses.
+/// `eth_simulateV1`: the gas limit is below the intrinsic gas.
 pub(crate) const INTRINSIC_GAS: i32 = -38013;
-/// `eth_simulateV1`: the sender cannot pay.
+/// `eth_simulateV1`: the sender's balance does not cover gas and value.
 pub(crate) const INSUFFICIENT_FUNDS: i32 = -38014;
-/// `eth_simulateV1`: more gas than the block has left.
+/// `eth_simulateV1`: a call's gas limit exceeds the gas left in the block.
 pub(crate) const BLOCK_GAS_LIMIT: i32 = -38015;
 /// `eth_simulateV1`: a block's number is not above the one before.
 pub(crate) const BLOCK_NUMBER_ORDER: i32 = -38020;
 /// `eth_simulateV1`: a block's time is not after the one before.
 pub(crate) const BLOCK_TIME_ORDER: i32 = -38021;
-/// `eth_simulateV1`: the code that would create a contract is too long.
+/// `eth_simulateV1`: the init code exceeds the size limit.
 pub(crate) const INIT_CODE_SIZE: i32 = -38025;
-/// `eth_simulateV1`: more blocks or calls than one request may have.
+/// `eth_simulateV1`: the request has too many blocks or calls.
 pub(crate) const REQUEST_TOO_LARGE: i32 = -38026;
-/// EIP-7966: no receipt within the time; `data` is the hash.
+/// EIP-7966: no receipt arrived before the timeout; `data` is the hash.
 pub(crate) const SYNC_TIMEOUT: i32 = 4;
 /// EIP-7966: the transaction cannot be included now; `data` is the hash.
 pub(crate) const SYNC_NOT_READY: i32 = 5;
@@ -96,12 +96,12 @@ impl RpcError {
         Self::from(ErrorObject::owned(code, message.into(), None::<()>))
     }
 
-    /// An error without a code of its own.
+    /// Returns an error with geth's default code.
     pub(crate) fn server(message: impl fmt::Display) -> Self {
         Self::new(SERVER, message.to_string())
     }
 
-    /// A failure of the node, which the request did not cause.
+    /// Returns the error for a failure of the node, which the request did not cause.
     pub(crate) fn internal(message: impl fmt::Display) -> Self {
         Self::new(INTERNAL, message.to_string())
     }
@@ -131,7 +131,7 @@ impl RpcError {
         Self::new(REQUEST_TOO_BIG, format!("request is too big: more than {bytes_max} bytes"))
     }
 
-    /// HTTP cannot carry subscriptions.
+    /// Returns the error for a subscription request over HTTP, which cannot carry notifications.
     pub(crate) fn no_notifications() -> Self {
         Self::new(METHOD_NOT_FOUND, "notifications not supported")
     }
@@ -163,14 +163,15 @@ impl RpcError {
         Self::server(format!("historical state {} is not available", hex::encode(root)))
     }
 
-    /// A call that reverted: code 3, the decoded reason, and the returned bytes.
+    /// Returns the error for a reverted call, with code 3, the decoded reason, and the returned
+    /// bytes.
     pub(crate) fn revert(output: &Bytes) -> Self {
         Self::new(REVERT, revert_text(output))
             .with_data(&hex::encode_prefixed(output))
             .with_kind(ErrorKind::Revert(output.clone()))
     }
 
-    /// Code and text, as tests compare them.
+    /// Returns the error's code and message, for comparison in tests.
     #[cfg(test)]
     pub(crate) fn parts(&self) -> (i32, &str) {
         (self.object.code(), self.object.message())
@@ -306,7 +307,7 @@ pub(crate) fn revert_text(output: &[u8]) -> String {
     }
 }
 
-/// The text in `Error(string)`, or geth's name of a `Panic(uint256)` code.
+/// Decodes a revert reason: the text in `Error(string)`, or geth's name of a `Panic(uint256)` code.
 pub(crate) fn revert_reason(output: &[u8]) -> Option<String> {
     const ERROR_STRING: [u8; 4] = [0x08, 0xc3, 0x79, 0xa0];
     const PANIC: [u8; 4] = [0x4e, 0x48, 0x7b, 0x71];
@@ -324,7 +325,7 @@ pub(crate) fn revert_reason(output: &[u8]) -> Option<String> {
     }
 }
 
-/// The 32-byte number at `offset`; `None` where it is cut off or too large to be a length.
+/// Reads the 32-byte word at `offset`; `None` if it is truncated or too large to be a length.
 fn word_as_usize(bytes: &[u8], offset: usize) -> Option<usize> {
     let word = bytes.get(offset..offset.checked_add(32)?)?;
     let (high, low) = word.split_last_chunk::<8>()?;

@@ -18,7 +18,7 @@ pub(crate) enum ErrorKind {
     Halt(HaltReason),
     /// The raw transaction cannot be decoded.
     Undecodable,
-    /// The fork that introduces this transaction type is not active.
+    /// The hardfork that introduces this transaction type is not active.
     InactiveType(TxType),
     WrongChainId,
     AlreadyKnown,

@@ -4,12 +4,13 @@
 //! [`RpcContext`](blockraft_api::RpcContext). [`forward`] serves one address in front of several
 //! such nodes. [`declared_methods`] lists the methods with their properties.
 //!
-//! **Invariants**: nothing here decides. Reads come from committed blocks and the replicated pool;
-//! writes go to the node's gateway as a [`Submission`](blockraft_api::Submission) and wait for its
-//! verdict. The EVM, and all but the shortest reads, run on a bounded number of worker threads.
-//! Codes and texts of errors are geth's, because client libraries match on them. The methods served
-//! are exactly those of `rpc-spec/openrpc.json`; those of the Engine API are in
-//! `rpc-spec/engine.json`, and those that an admin key adds are in `rpc-spec/perm.json`.
+//! **Invariants**: this crate makes no decision about the chain. Reads come from committed blocks
+//! and the replicated pool; writes go to the node's gateway as a
+//! [`Submission`](blockraft_api::Submission) and wait for the result of their admission. The EVM,
+//! and all but the shortest reads, run on a bounded number of worker threads. Codes and texts of
+//! errors are geth's, because client libraries match on them. The methods served are exactly those
+//! of `rpc-spec/openrpc.json`; those of the Engine API are in `rpc-spec/engine.json`, and those
+//! that an admin key adds are in `rpc-spec/perm.json`.
 //!
 //! **Terms**: a *head* is a block that has just become visible; *pending* is the replicated pool on
 //! top of the last block; a *submission* is a raw transaction on its way to the leader.

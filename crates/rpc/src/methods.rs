@@ -51,9 +51,9 @@ pub(crate) static ALL_METHODS: LazyLock<MethodTable> = LazyLock::new(|| {
 pub struct DeclaredMethod {
     /// The name by which clients call it.
     pub name: &'static str,
-    /// Its properties.
+    /// The method's declared properties.
     pub declaration: Declaration,
-    /// The Rust type of its parameters, as the compiler prints it.
+    /// The Rust type of the method's parameters, as the compiler prints it.
     pub params_type: &'static str,
 }
 
@@ -66,7 +66,8 @@ pub fn declared_methods() -> impl Iterator<Item = DeclaredMethod> {
     })
 }
 
-/// Returns every method but those of the Engine API and of `perm_`, which have their own keys.
+/// Returns a registry of this node's methods, except those of the Engine API and of `perm_`, which
+/// have their own keys.
 pub(crate) fn register(api: Arc<Api>, filters: &Arc<ClusterFilters>, config: &RpcConfig) -> Module {
     let has_test_methods = api.has_test_methods();
     let has_keys = !api.wallet.addresses().is_empty() || has_test_methods;

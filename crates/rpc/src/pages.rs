@@ -1,4 +1,4 @@
-//! Endpoints beside JSON-RPC: probes, the live page and anvil's beacon paths.
+//! HTTP endpoints other than JSON-RPC: health probes, the web UI and anvil's beacon paths.
 
 pub(crate) mod beacon;
 pub(crate) mod drain;

@@ -1,4 +1,4 @@
-//! The server: one port for HTTP and WebSocket, and one for the Engine API.
+//! The RPC server: one port for HTTP and WebSocket, and one for the Engine API.
 
 mod auth;
 mod body;
@@ -57,7 +57,7 @@ use tower_http::cors::{AllowHeaders, AllowOrigin, CorsLayer};
 /// How long browsers may cache a CORS preflight (geth: 10 minutes).
 const PREFLIGHT_MAX_AGE: Duration = Duration::from_secs(600);
 
-/// Why the server did not start.
+/// Why the RPC server failed to start.
 #[derive(Debug, thiserror::Error)]
 pub enum RpcServerError {
     /// The port is in use.
@@ -66,18 +66,18 @@ pub enum RpcServerError {
         /// The configured listen address.
         addr: SocketAddr,
     },
-    /// The address cannot be listened at.
+    /// Binding the listen address failed.
     #[error("cannot listen for RPC at {addr}: {source}")]
     Listen {
         /// The configured listen address.
         addr: SocketAddr,
-        /// The system's error.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// An origin that is no header value.
+    /// A configured CORS origin is not a valid header value.
     #[error("invalid CORS origin {origin:?}")]
     CorsOrigin {
-        /// The origin.
+        /// The invalid origin.
         origin: String,
     },
     /// TLS is enabled, but its files cannot be used.
@@ -85,7 +85,7 @@ pub enum RpcServerError {
     Certificate(#[from] CertificateError),
 }
 
-/// The entry point: see [`RpcServer::start`].
+/// The JSON-RPC server's entry point: see [`RpcServer::start`].
 #[derive(Debug)]
 pub struct RpcServer;
 
@@ -101,7 +101,7 @@ impl RpcServer {
         let rules = anvil::rules(&context.store);
         let api = Arc::new(Api::new(&config, context, rules));
         let filters = Arc::new(ClusterFilters::new(api.clone()));
-        let probes = Arc::new(Probes::default());
+        let drain_state = Arc::new(Probes::default());
         let mut module = methods::register(api.clone(), &filters, &config);
         let recorders = anvil::install(&mut module);
         if let Some(admin) = &config.admin {
@@ -112,7 +112,7 @@ impl RpcServer {
             listen: config.listen,
             filter: HttpFilter {
                 api: api.clone(),
-                probes: probes.clone(),
+                probes: drain_state.clone(),
                 hosts: config.hosts,
                 origins: config.cors_origins,
                 metrics: config.metrics,
@@ -146,15 +146,15 @@ impl RpcServer {
         let relay = cursor_relay.clone();
         public.tasks.spawn(public.stop.close_after(async move { relay.run().await }));
         let Some(config) = config.engine else {
-            return Ok(RunningRpc { api, probes, public, engine: None });
+            return Ok(RunningRpc { api, probes: drain_state, public, engine: None });
         };
         engine::register(&mut module, &config);
-        // A consensus client is one and trusted, and its blocks are large.
+        // This port has a single, trusted consensus client, which sends large blocks.
         let engine = PortServer::start(PortConfig {
             listen: config.listen,
             filter: HttpFilter {
                 api: api.clone(),
-                probes: probes.clone(),
+                probes: drain_state.clone(),
                 hosts: config.hosts,
                 origins: Vec::new(),
                 metrics: None,
@@ -178,7 +178,7 @@ impl RpcServer {
             compresses: false,
             holds_clients: false,
         });
-        Ok(RunningRpc { api, probes, public, engine: Some(engine.await?) })
+        Ok(RunningRpc { api, probes: drain_state, public, engine: Some(engine.await?) })
     }
 }
 
@@ -203,7 +203,7 @@ struct PortConfig {
     holds_clients: bool,
 }
 
-/// One port with its methods. Dropping it ends its connections.
+/// A handle to one listening port. Dropping it closes the port's connections.
 #[derive(Debug)]
 struct PortServer {
     local_addr: SocketAddr,
@@ -232,7 +232,7 @@ impl PortServer {
             config.response_bytes_max as usize,
             config.timeouts.batch,
         ));
-        let for_members = MemberCalls::new(&dispatcher, &config.filters);
+        let member_call_handler = MemberCalls::new(&dispatcher, &config.filters);
         let request_bytes_max = config.request_bytes_max as usize;
         let port = Arc::new(Port {
             filter: config.filter,
@@ -254,14 +254,21 @@ impl PortServer {
         if let Some(tls) = port.tls.clone() {
             tasks.spawn(stop.close_after(tls.keep_renewed()));
         }
-        let admit = Arc::new(Notify::new());
-        let admitted = config.holds_clients.then(|| admit.clone().notified_owned());
+        let start_signal = Arc::new(Notify::new());
+        let start_notified = config.holds_clients.then(|| start_signal.clone().notified_owned());
         tasks.spawn(stop.close_after(async move {
-            OptionFuture::from(admitted).await;
+            OptionFuture::from(start_notified).await;
             port.listen(listener).await;
         }));
         tasks.close();
-        Ok(Self { local_addr, calls: for_members, method_names, admit, tasks, stop })
+        Ok(Self {
+            local_addr,
+            calls: member_call_handler,
+            method_names,
+            admit: start_signal,
+            tasks,
+            stop,
+        })
     }
 }
 
@@ -271,7 +278,7 @@ impl Drop for PortServer {
     }
 }
 
-/// A server that runs. Dropping it stops it.
+/// A handle to a running RPC server. Dropping it stops the server.
 pub struct RunningRpc {
     api: Arc<Api>,
     probes: Arc<Probes>,
@@ -291,7 +298,7 @@ impl RunningRpc {
         self.public.local_addr
     }
 
-    /// Begins to serve clients, if the configuration holds them.
+    /// Starts serving clients, if [`RpcConfig::holds_clients`] has delayed that.
     pub fn admit_clients(&self) {
         self.public.admit.notify_one();
     }
@@ -311,7 +318,7 @@ impl RunningRpc {
         SavedStates::new(self.api.clone())
     }
 
-    /// Every method that is served there.
+    /// Returns the names of the methods served on the public port.
     pub fn method_names(&self) -> &BTreeSet<&'static str> {
         &self.public.method_names
     }
@@ -319,11 +326,6 @@ impl RunningRpc {
     /// The address of the Engine API, if it is served.
     pub fn engine_addr(&self) -> Option<SocketAddr> {
         self.engine.as_ref().map(|engine| engine.local_addr)
-    }
-
-    /// Every method that is served there: the public ones, and the `engine` namespace.
-    pub fn engine_method_names(&self) -> Option<&BTreeSet<&'static str>> {
-        self.engine.as_ref().map(|engine| &engine.method_names)
     }
 
     /// Reports on `/readyz` that the node is stopping, and returns once load balancers have had
@@ -359,8 +361,8 @@ impl RunningRpc {
         self.public.stop.requests.cancel();
     }
 
-    /// Resolves when the last connection is closed. A caller in a hurry puts a time limit around
-    /// it.
+    /// Resolves when the last connection is closed. It has no timeout, so callers that need one
+    /// must add it.
     pub async fn stopped(self) {
         self.public.tasks.wait().await;
         if let Some(engine) = &self.engine {

@@ -1,26 +1,26 @@
 //! Jobs: the execution of one block, split into shares that several members run.
 //!
-//! A [`JobTracker`] sends shares to members as fenced units of work, keeps the answers that fit,
-//! repeats a late unit once at another member, and closes the job in time. Shares without an answer
-//! are left to this node. `execution.rs` plans the shares of a block.
+//! A [`JobTracker`] sends shares to members as fenced work units, accepts the matching results,
+//! resends a late work unit once to another member, and closes the job by a deadline. This node
+//! executes the shares that have no result. [`JobTracker::begin`] plans the shares of a block.
 //!
 //! # How a shell drives it
 //!
 //! | Command | What the shell does | Event that follows |
 //! |---|---|---|
-//! | `RunAlone` | does the block's work without other members | |
-//! | `Send` | sends the unit | `Answered`, `Refused` or `Lost` |
-//! | `RunOwn` | does a share on this node; the first such command opens the job | `OwnDone` |
-//! | `Keep` | keeps the result of a share | |
-//! | `Discard` | drops the result of a share | |
-//! | `Wake` | sets its one timer | `Timer` |
-//! | `Close` | finishes the block with the results that it has | |
-//! | `Alarm` | tells the operator that two members disagree about one unit | |
+//! | `ExecuteLocally` | executes the block without other members | |
+//! | `SendWorkUnit` | sends it | `ResultReceived`, `WorkUnitRefused` or `WorkUnitLost` |
+//! | `RunLocalShare` | runs a share on this node; the first opens the job | `LocalShareDone` |
+//! | `StoreResult` | stores the result of a share | |
+//! | `DiscardResult` | drops the result of a share | |
+//! | `SetTimer` | sets its one timer | `Timer` |
+//! | `CloseJob` | finishes the block with the results that it has | |
+//! | `ReportMismatch` | notifies the operator that two results of one share differ | |
 //!
-//! **Invariants**: an answer counts only while its job is open, if it comes from the member that
-//! the unit was sent to and repeats the unit's whole id. A share has at most one result; if two
-//! answers differ meanwhile, neither is used. A change of leadership cancels all units. A job
-//! closes at most two times [`HEDGE_US_MAX`](limits::HEDGE_US_MAX) +
+//! **Invariants**: a result counts only while its job is open, and only if it comes from the member
+//! that the work unit was sent to and echoes the whole id. A share has at most one result; if two
+//! differ while the job is open, neither is used. A change of leadership cancels all work units. A
+//! job closes at most two times [`HEDGE_US_MAX`](limits::HEDGE_US_MAX) +
 //! [`UNIT_RUN_US_MAX`](limits::UNIT_RUN_US_MAX) +
 //! [`UNIT_PARENT_WAIT_MS`](limits::UNIT_PARENT_WAIT_MS) after this node has finished its own
 //! shares, provided that the timer fires on time.
@@ -36,13 +36,13 @@ use self::{
     open_job::{AnswerCheck, Attempt, OpenJob},
 };
 use crate::{
+    job_id::JobId,
     partition::PartitionMap,
     plan::{Distribution, LocalReason, Planner, TxGroup, Worker, has_legacy_outcomes},
     units::{Fence, Unit, UnitAnswer, UnitId, UnitRefusal, UnitRefusalReply},
 };
 use alloy_primitives::{B256, Bytes};
 use blockraft_primitives::{ClusterVersion, NodeId, limits};
-use serde::{Deserialize, Serialize};
 use speeds::{RunSample, SpeedSamples};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use workers::{Patience, WorkerTable};
@@ -52,53 +52,26 @@ use workers::{Patience, WorkerTable};
 pub struct Micros(pub u64);
 
 impl Micros {
-    /// The moment `micros` later.
+    /// Returns the time `micros` microseconds after this one.
     pub const fn after(self, micros: u64) -> Self {
         Self(self.0.saturating_add(micros))
     }
 
-    /// Microseconds since an earlier moment.
+    /// Returns the microseconds that have elapsed since `earlier`.
     pub const fn since(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0)
     }
 }
 
-/// Number of a job of this process: a block may be built twice on one parent.
-#[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
-)]
-pub struct JobId(pub u64);
-
-impl JobId {
-    /// Set in the numbers of probes. Earlier releases repeat a job's number without interpreting
-    /// it.
-    const PROBE_BIT: u64 = 1 << 63;
-
-    /// Set in the numbers of jobs that ask for current outcomes, which leaders of 0.3 never do. The
-    /// sender decides, because members learn of a new cluster version at different times, and two
-    /// responses to one unit must be equal.
-    const CURRENT_OUTCOMES_BIT: u64 = 1 << 62;
-
-    /// Returns whether the job's outcomes must have the bytes that members of 0.3 produce.
-    pub const fn has_legacy_outcomes(self) -> bool {
-        self.0 & Self::CURRENT_OUTCOMES_BIT == 0
-    }
-
-    /// Returns whether the job only measures members, so that its results are discarded.
-    pub const fn is_probe(self) -> bool {
-        self.0 & Self::PROBE_BIT != 0
-    }
-}
-
-/// Counters since the start, by name, for metrics.
+/// Metric counters of distributed execution since the node started, by label.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct JobCounters {
-    /// Units by event: `sent`, `answered`, `late`, `hedged`, `refused`, `lost`, `stray`,
-    /// `given_up`, `alarm`, `probed`, `probe_answered`.
+    /// Number of work units by event: `sent`, `answered`, `late`, `hedged`, `refused`, `lost`,
+    /// `stray`, `given_up`, `alarm`, `probed`, `probe_answered`.
     pub units: BTreeMap<&'static str, u64>,
-    /// Refusals by reason.
+    /// Number of refused work units by reason.
     pub refusals: BTreeMap<&'static str, u64>,
-    /// Blocks by decision: `distributed`, or the reason against it.
+    /// Number of blocks by decision: `distributed`, or the reason for local execution.
     pub decisions: BTreeMap<&'static str, u64>,
 }
 
@@ -123,7 +96,7 @@ pub enum JobEvent {
     Role {
         /// The term in which this node leads, if it does.
         leading: Option<u64>,
-        /// The other members.
+        /// All members except this node.
         others: Vec<NodeId>,
     },
     /// The previous leader, as long as it has not responded to this node as its successor. It has
@@ -134,94 +107,94 @@ pub enum JobEvent {
         /// The height of the applied block.
         height: u64,
     },
-    /// This node has done a share itself.
+    /// This node has finished executing a share.
     OwnDone {
-        /// The job.
+        /// The job that the share belongs to.
         job: JobId,
-        /// Number of the share.
+        /// Index of the share within the job.
         share: u32,
-        /// Duration, microseconds.
+        /// Execution time of the share, in microseconds.
         took_us: u64,
     },
-    /// A member has done a unit.
+    /// A member has returned the result of a work unit.
     Answered(UnitAnswer),
-    /// A member has refused a unit.
+    /// A member has refused a work unit.
     Refused(UnitRefusalReply),
-    /// A unit or its answer did not get through.
+    /// A work unit or its response was lost in transit.
     Lost {
-        /// The member that the unit was sent to.
+        /// The member that the work unit was sent to.
         to: NodeId,
-        /// The unit.
+        /// The id of the lost work unit.
         unit: UnitId,
     },
-    /// The moment of the last `Wake` has come.
+    /// The timer of the last [`JobCommand::Wake`] has fired.
     Timer,
 }
 
 /// A command of the job tracker to its node.
 #[derive(Clone, Debug, PartialEq)]
 pub enum JobCommand {
-    /// Do the block's work without other members.
+    /// Execute the whole block on this node.
     RunAlone {
-        /// Why.
+        /// Why the block is not distributed.
         reason: LocalReason,
     },
-    /// Send a unit.
+    /// Send a work unit to another member.
     Send {
-        /// The member to send it to.
+        /// The member that is to execute the work unit.
         to: NodeId,
-        /// The unit.
+        /// The work unit to send.
         unit: Unit,
     },
-    /// Do a share on this node. The first such command opens the job.
+    /// Execute a share of the block on this node. The first such command opens the job.
     RunOwn {
-        /// The job.
+        /// The job that the share belongs to.
         job: JobId,
-        /// Number of the share.
+        /// Index of the share within the job.
         share: u32,
-        /// Indices of its transactions in the block; may be empty.
+        /// Indices of the share's transactions in the block; may be empty.
         part: Vec<usize>,
     },
-    /// Keep the result of a share.
+    /// Store the result of a share that another member executed.
     Keep {
-        /// The job.
+        /// The job that the share belongs to.
         job: JobId,
-        /// Number of the share.
+        /// Index of the share within the job.
         share: u32,
-        /// Indices of its transactions in the block.
+        /// Indices of the share's transactions in the block.
         part: Vec<usize>,
         /// The result as the member encoded it.
         result: Bytes,
     },
-    /// Drop the result of a share.
+    /// Drop the stored result of a share, because another result contradicts it.
     Discard {
-        /// The job.
+        /// The job that the share belongs to.
         job: JobId,
-        /// Number of the share.
+        /// Index of the share within the job.
         share: u32,
     },
-    /// Send `Timer` at this moment instead of the one asked for before.
+    /// Schedule a [`JobEvent::Timer`], replacing the one that was scheduled before.
     Wake {
-        /// When.
+        /// The time at which the timer fires.
         at: Micros,
     },
-    /// Stop waiting: no more results come.
+    /// Stop waiting for a job: no more results will be delivered.
     Close {
-        /// The job.
+        /// The job to close.
         job: JobId,
     },
-    /// Two answers to one unit differ.
+    /// Notify the operator that two results for the same transactions differ.
     Alarm(Box<Evidence>),
 }
 
-/// Two different answers to one unit.
+/// Evidence that two executions of the same share of a block returned different results.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Evidence {
-    /// The unit's fence.
+    /// The block and the leadership that the work units belonged to.
     pub fence: Fence,
-    /// Hashes of the unit's transactions.
+    /// Hashes of the executed transactions.
     pub transactions: Vec<B256>,
-    /// The members and their answers.
+    /// Each of the two results, with the member that returned it.
     pub answers: [(NodeId, Bytes); 2],
 }
 
@@ -238,29 +211,29 @@ pub(crate) struct JobTarget {
 #[derive(Debug)]
 pub struct JobTracker {
     planner: Planner,
-    /// The group of each transaction in the latest block; empty if that was not placed.
+    /// The group of each transaction in the latest block; empty if no plan was made for it.
     groups: Vec<Option<TxGroup>>,
-    /// Threads that each member runs a block on.
+    /// Number of execution threads on each member.
     threads: usize,
     node: NodeId,
     cluster: B256,
     distribution: Distribution,
-    /// Shares that a member works on at a time.
+    /// Number of shares that a member executes concurrently.
     slots: usize,
     /// The term in which this node leads.
     leading: Option<u64>,
     members: Vec<NodeId>,
-    /// The partition map of the present term, drawn up with the first job.
+    /// The partition map of the current term, created with the first job.
     map: Option<PartitionMap>,
     workers: WorkerTable,
     open: Option<OpenJob>,
-    /// Closed jobs that members may still answer to.
+    /// Closed jobs for which responses may still arrive.
     closed: VecDeque<OpenJob>,
     next_job: u64,
     speeds: SpeedSamples,
     /// Height of the last block that this node has applied.
     applied: u64,
-    /// Mean wait for a parent that this node had not applied when the job began, microseconds.
+    /// Mean time that a job waited for this node to apply the block's parent, in microseconds.
     parent_wait_us: u64,
     evidence: VecDeque<Evidence>,
     counters: JobCounters,
@@ -270,7 +243,7 @@ impl JobTracker {
     /// Creates the tracker of a node that does not lead yet and runs blocks on `threads` threads.
     pub fn new(node: NodeId, cluster: B256, threads: usize, distribution: Distribution) -> Self {
         let is_by_partition = distribution == Distribution::Always;
-        let patience = if is_by_partition { Patience::Owners } else { Patience::Adaptive };
+        let speed_policy = if is_by_partition { Patience::Owners } else { Patience::Adaptive };
         Self {
             planner: Planner::default(),
             groups: Vec::new(),
@@ -282,7 +255,7 @@ impl JobTracker {
             leading: None,
             members: vec![node],
             map: None,
-            workers: WorkerTable::new(patience),
+            workers: WorkerTable::new(speed_policy),
             open: None,
             closed: VecDeque::new(),
             next_job: 0,
@@ -296,39 +269,41 @@ impl JobTracker {
 
     /// Takes one event and returns the commands that follow, in order.
     pub fn step(&mut self, now: Micros, event: JobEvent) -> Vec<JobCommand> {
-        let mut out = Vec::new();
+        let mut commands = Vec::new();
         match event {
-            JobEvent::Role { leading, others } => self.set_role(leading, others, &mut out),
-            JobEvent::SilentPredecessor(member) => self.workers.silent_predecessor = member,
-            JobEvent::Applied { height } => self.on_block_applied(now, height, &mut out),
-            JobEvent::OwnDone { job, share, took_us } => {
-                self.on_own_done(now, (job, share), took_us, &mut out);
+            JobEvent::Role { leading: leader_term, others: peers } => {
+                self.set_role(leader_term, peers, &mut commands)
             }
-            JobEvent::Answered(answer) => self.on_answer(now, answer, &mut out),
-            JobEvent::Refused(refused) => self.on_refusal(now, &refused, &mut out),
-            JobEvent::Lost { to, unit } => self.on_unit_lost(now, to, &unit, &mut out),
-            JobEvent::Timer => self.repeat_late(now, &mut out),
+            JobEvent::SilentPredecessor(member) => self.workers.silent_predecessor = member,
+            JobEvent::Applied { height } => self.on_block_applied(now, height, &mut commands),
+            JobEvent::OwnDone { job, share, took_us: elapsed_us } => {
+                self.on_own_done(now, job, share, elapsed_us, &mut commands);
+            }
+            JobEvent::Answered(response) => self.on_answer(now, response, &mut commands),
+            JobEvent::Refused(refused) => self.on_refusal(now, &refused, &mut commands),
+            JobEvent::Lost { to, unit } => self.on_unit_lost(now, to, &unit, &mut commands),
+            JobEvent::Timer => self.repeat_late(now, &mut commands),
         }
-        out
+        commands
     }
 
-    /// Counters since the start.
+    /// Returns the metric counters, which count from the start of the node.
     pub const fn counters(&self) -> &JobCounters {
         &self.counters
     }
 
-    /// Contradictions between members, the latest last; at most
+    /// Returns the recorded mismatches between execution results, oldest first; at most
     /// [`limits::UNIT_EVIDENCE_COUNT_MAX`].
     pub fn evidence(&self) -> impl Iterator<Item = &Evidence> {
         self.evidence.iter()
     }
 
-    /// The partition map of the present term, once a block was shared out.
+    /// Returns the partition map of the current term, once a block has been distributed.
     pub const fn map(&self) -> Option<&PartitionMap> {
         self.map.as_ref()
     }
 
-    /// The reason why no block at all would be shared out, if there is one.
+    /// Returns the reason why no block can be distributed, whatever it contains, if there is one.
     const fn local_reason(&self) -> Option<LocalReason> {
         match (self.distribution, self.members.len()) {
             (Distribution::Off, _) => Some(LocalReason::Off),
@@ -337,17 +312,22 @@ impl JobTracker {
         }
     }
 
-    fn set_role(&mut self, leading: Option<u64>, others: Vec<NodeId>, out: &mut Vec<JobCommand>) {
-        if leading != self.leading {
-            // Units of another term no longer count.
+    fn set_role(
+        &mut self,
+        leader_term: Option<u64>,
+        peers: Vec<NodeId>,
+        commands: &mut Vec<JobCommand>,
+    ) {
+        if leader_term != self.leading {
+            // Work units of another term no longer count.
             if let Some(open) = self.open.take() {
-                out.push(JobCommand::Close { job: open.id() });
+                commands.push(JobCommand::Close { job: open.id() });
             }
             self.closed.clear();
             self.map = None;
-            self.leading = leading;
+            self.leading = leader_term;
         }
-        self.members = others;
+        self.members = peers;
         self.members.retain(|member| *member != self.node);
         self.members.push(self.node);
         self.members.sort_unstable();
@@ -355,9 +335,9 @@ impl JobTracker {
         self.workers.retain(&self.members);
     }
 
-    /// Starts the deadlines of units that waited for this block: the members have applied it too,
-    /// or will at once.
-    fn on_block_applied(&mut self, now: Micros, height: u64, out: &mut Vec<JobCommand>) {
+    /// Starts the deadlines of work units whose parent is this block. The other members have
+    /// applied it too, or are about to.
+    fn on_block_applied(&mut self, now: Micros, height: u64, commands: &mut Vec<JobCommand>) {
         self.applied = height;
         for closed in &mut self.closed {
             closed.on_parent_applied(now, height);
@@ -365,18 +345,18 @@ impl JobTracker {
         let Some(open) = &mut self.open else { return };
         if let Some(waited_us) = open.on_parent_applied(now, height) {
             self.parent_wait_us = self.parent_wait_us.midpoint(waited_us);
-            self.close_or_wake(out);
+            self.close_or_wake(commands);
         }
     }
 
-    /// Whether the parent of a block at this height is not applied here yet.
+    /// Returns whether this node has yet to apply the parent of the block at `height`.
     const fn lacks_parent(&self, height: u64) -> bool {
         self.applied.saturating_add(1) < height
     }
 
-    /// The members that may get work on a block now, this node first. `term` is absent for a
-    /// payload, which any member may share out. While the parent is not applied, the other members
-    /// cannot begin: that adds to their overhead.
+    /// Returns the members that may get work on a block now, this node first. `term` is `None` for
+    /// a payload, which any member may distribute. Until the parent is applied the other members
+    /// cannot start, which adds to their overhead.
     fn available_workers(
         &mut self,
         term: Option<u64>,
@@ -400,16 +380,16 @@ impl JobTracker {
         if workers[1..].iter().any(is_free) { Ok(workers) } else { Err(LocalReason::Alone) }
     }
 
-    /// Opens a job. Each share comes with the member that it is meant for and its predicted cost on
-    /// this node, microseconds; at least one share, possibly empty, is for this node. The caller
-    /// then calls [`Self::close_or_wake`].
+    /// Opens a job. Each share comes with its planned member and its predicted cost on this node in
+    /// microseconds; at least one share, possibly empty, is for this node. The caller then calls
+    /// [`Self::close_or_wake`].
     fn open(
         &mut self,
         now: Micros,
         target: JobTarget,
         block: SharedBlock,
         shares: impl Iterator<Item = (NodeId, Vec<usize>, u64)>,
-        out: &mut Vec<JobCommand>,
+        commands: &mut Vec<JobCommand>,
     ) {
         self.counters.count_decision("distributed");
         let (id, fence) = self.next_id(target);
@@ -418,31 +398,31 @@ impl JobTracker {
         if self.lacks_parent(target.height) {
             open.wait_for_parent(now);
         }
-        let mut homes = BTreeSet::new();
-        for (home, part, cost_us) in shares {
-            open.add(home, part, cost_us);
-            homes.insert(home);
+        let mut assignees = BTreeSet::new();
+        for (assignee, indices, cost_us) in shares {
+            open.add(assignee, indices, cost_us);
+            assignees.insert(assignee);
         }
         self.open = Some(open);
-        homes.remove(&self.node);
-        for member in homes {
-            self.assign(now, member, false, out);
+        assignees.remove(&self.node);
+        for member in assignees {
+            self.assign(now, member, false, commands);
         }
-        self.start_own(out);
+        self.start_own(commands);
     }
 
-    /// Sends a small share to members that have had no unit for a while, without waiting for it.
-    /// The answer shows whether a member that was stopped or slow is fast again.
+    /// Sends a small probe to members that have had no work unit for a while, without waiting for
+    /// it. The response shows whether a member that was stopped or slow is fast again.
     fn probe(
         &mut self,
         now: Micros,
         target: JobTarget,
         sample: Option<(SharedBlock, Vec<usize>, u64)>,
-        out: &mut Vec<JobCommand>,
+        commands: &mut Vec<JobCommand>,
     ) {
-        let Some((block, part, cost_us)) = sample else { return };
-        let due = self.workers.probe_targets(self.node, &self.members, now);
-        if due.is_empty() {
+        let Some((block, indices, cost_us)) = sample else { return };
+        let targets = self.workers.probe_targets(self.node, &self.members, now);
+        if targets.is_empty() {
             return;
         }
         let (id, fence) = self.next_id(target);
@@ -450,12 +430,12 @@ impl JobTracker {
         if self.lacks_parent(target.height) {
             open.wait_for_parent(now);
         }
-        for to in due {
-            let share = open.add(to, part.clone(), cost_us);
+        for to in targets {
+            let share = open.add(to, indices.clone(), cost_us);
             let unit = open.send(share, to, now, 0);
             self.workers.note_contact(to, now);
             self.counters.count_unit("probed");
-            out.push(JobCommand::Send { to, unit });
+            commands.push(JobCommand::Send { to, unit });
         }
         self.remember(open);
     }
@@ -470,20 +450,20 @@ impl JobTracker {
         (id, fence)
     }
 
-    fn on_answer(&mut self, now: Micros, answer: UnitAnswer, out: &mut Vec<JobCommand>) {
-        let UnitAnswer { echo: unit, executor: member, run_us, ref result } = answer;
+    fn on_answer(&mut self, now: Micros, response: UnitAnswer, commands: &mut Vec<JobCommand>) {
+        let UnitAnswer { echo: unit, executor: member, run_us, ref result } = response;
         self.workers.finish_unit(member, &unit);
         let Some(attempt) = self.find_attempt(&unit, member) else {
             return self.counters.count_unit("stray");
         };
-        let Attempt { sent_at, cost_us, is_first_reply, is_probe } = attempt;
+        let Attempt { sent_at, cost_us, is_first_reply: is_first_response, is_probe } = attempt;
         let is_open = self.is_open(&unit);
         let latency_us = now.since(sent_at);
-        if is_first_reply && is_probe {
+        if is_first_response && is_probe {
             self.counters.count_unit("probe_answered");
             let cost_us = self.speeds.corrected_us(cost_us);
             self.workers.record_probe(member, latency_us, run_us, cost_us);
-        } else if is_first_reply {
+        } else if is_first_response {
             self.counters.count_unit(if is_open { "answered" } else { "late" });
             self.workers.record_answer(member, latency_us, run_us, is_open);
             let sample = RunSample { node: member, run_us, cost_us };
@@ -492,37 +472,47 @@ impl JobTracker {
         let job = unit.job;
         let share = unit.share;
         let Some(open) = self.job_of(&unit) else { return };
-        match open.take_answer(&answer) {
-            AnswerCheck::First { part } if is_open => {
-                out.push(JobCommand::Keep { job, share, part, result: result.clone() });
+        match open.take_answer(&response) {
+            AnswerCheck::First { part: indices } if is_open => {
+                commands.push(JobCommand::Keep {
+                    job,
+                    share,
+                    part: indices,
+                    result: result.clone(),
+                });
             }
             AnswerCheck::First { .. } | AnswerCheck::Known => {}
-            AnswerCheck::Differs { evidence, was_kept } => {
+            AnswerCheck::Differs { evidence, was_kept: was_stored } => {
                 self.counters.count_unit("alarm");
-                if is_open && was_kept {
-                    out.push(JobCommand::Discard { job, share });
+                if is_open && was_stored {
+                    commands.push(JobCommand::Discard { job, share });
                 }
                 while self.evidence.len() >= limits::UNIT_EVIDENCE_COUNT_MAX {
                     self.evidence.pop_front();
                 }
                 self.evidence.push_back((*evidence).clone());
-                out.push(JobCommand::Alarm(evidence));
+                commands.push(JobCommand::Alarm(evidence));
             }
         }
-        if is_first_reply && !is_probe {
-            self.on_member_free(now, member, out);
+        if is_first_response && !is_probe {
+            self.on_member_free(now, member, commands);
         }
     }
 
-    fn on_refusal(&mut self, now: Micros, refused: &UnitRefusalReply, out: &mut Vec<JobCommand>) {
+    fn on_refusal(
+        &mut self,
+        now: Micros,
+        refused: &UnitRefusalReply,
+        commands: &mut Vec<JobCommand>,
+    ) {
         self.workers.finish_unit(refused.executor, &refused.echo);
         if !self.is_awaited(&refused.echo, refused.executor) {
             return self.counters.count_unit("stray");
         }
         self.counters.count_unit("refused");
         self.counters.count_refusal(refused.refusal.name());
-        self.on_unit_failed(now, refused.executor, &refused.echo, out);
-        // A member that is already past the unit's block or map is healthy, and keeps its
+        self.on_unit_failed(now, refused.executor, &refused.echo, commands);
+        // A member that is already past the work unit's block or map is healthy, and keeps its
         // partitions.
         let is_ahead =
             matches!(refused.refusal, UnitRefusal::Passed { .. } | UnitRefusal::Epoch { .. });
@@ -531,29 +521,35 @@ impl JobTracker {
         }
     }
 
-    fn on_unit_lost(&mut self, now: Micros, to: NodeId, unit: &UnitId, out: &mut Vec<JobCommand>) {
+    fn on_unit_lost(
+        &mut self,
+        now: Micros,
+        to: NodeId,
+        unit: &UnitId,
+        commands: &mut Vec<JobCommand>,
+    ) {
         let was_assigned = self.workers.finish_unit(to, unit);
         if self.is_awaited(unit, to) {
             self.counters.count_unit("lost");
-            self.on_unit_failed(now, to, unit, out);
+            self.on_unit_failed(now, to, unit, commands);
         } else if was_assigned {
-            // The answer took so long that the job is forgotten.
+            // The response took so long that the job is no longer tracked.
             self.workers.record_failure(to, now);
         }
     }
 
-    /// Closes the job if no share is awaited, else asks for the timer.
-    fn close_or_wake(&mut self, out: &mut Vec<JobCommand>) {
+    /// Closes the job if no share is awaited, and otherwise sets the timer for the next deadline.
+    fn close_or_wake(&mut self, commands: &mut Vec<JobCommand>) {
         match &self.open {
-            Some(open) if open.is_complete() => self.close(out),
-            Some(open) => out.extend(open.next_deadline().map(|at| JobCommand::Wake { at })),
+            Some(open) if open.is_complete() => self.close(commands),
+            Some(open) => commands.extend(open.next_deadline().map(|at| JobCommand::Wake { at })),
             None => {}
         }
     }
 
-    fn close(&mut self, out: &mut Vec<JobCommand>) {
+    fn close(&mut self, commands: &mut Vec<JobCommand>) {
         let Some(open) = self.open.take() else { return };
-        out.push(JobCommand::Close { job: open.id() });
+        commands.push(JobCommand::Close { job: open.id() });
         if open.expects_answers() {
             self.remember(open);
         }
@@ -570,7 +566,7 @@ impl JobTracker {
         self.open.as_ref().is_some_and(|open| open.id() == unit.job)
     }
 
-    /// Whether a unit was sent to this member and has had no reply yet.
+    /// Returns whether a work unit was sent to this member and has had no response yet.
     fn is_awaited(&mut self, unit: &UnitId, member: NodeId) -> bool {
         self.find_attempt(unit, member).is_some_and(|attempt| attempt.is_first_reply)
     }
@@ -580,7 +576,7 @@ impl JobTracker {
     }
 
     fn job_of(&mut self, unit: &UnitId) -> Option<&mut OpenJob> {
-        let all = self.open.iter_mut().chain(&mut self.closed);
-        all.into_iter().find(|job| job.contains(unit))
+        let mut jobs = self.open.iter_mut().chain(&mut self.closed);
+        jobs.find(|job| job.contains(unit))
     }
 }

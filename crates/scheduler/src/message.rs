@@ -1,4 +1,4 @@
-//! The messages between nodes beside Raft, and their encoding.
+//! The messages that members exchange outside Raft, and their encoding.
 //!
 //! A message is `version, kind, payload`. Transactions travel as in the log
 //! ([`AdmitBatch::encode`]: sender and EIP-2718 bytes), so their senders are not recovered again.
@@ -18,8 +18,8 @@ use blockraft_txpool::{PoolError, Refusal};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::sync::Arc;
 
-/// The version of the encoding below. A change of bytes changes this and the golden files in
-/// `testdata/wire`.
+/// The version of the encoding of peer messages. Any change of the bytes changes this and the
+/// golden files in `testdata/wire`.
 pub const WIRE_VERSION: u8 = 2;
 
 const KIND_SUBMIT: u8 = 1;
@@ -42,64 +42,64 @@ const KIND_REACHED: u8 = 49;
 const KIND_FETCH_PAYLOAD: u8 = 50;
 const KIND_PAYLOAD: u8 = 51;
 
-/// A request between nodes.
+/// A request from one member to another, outside Raft.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Request {
-    /// Admit these transactions. For the leader; another node answers [`Response::Refused`].
+    /// Admit these transactions to the pool. Only the leader serves this; another member responds
+    /// with [`Response::Refused`].
     Submit(AdmitBatch),
-    /// Report identity and position.
+    /// Report the node's id, its Raft state and its head block.
     Status,
-    /// Put this encoded entry of a consensus client into the log. For the leader, as above. It is
-    /// decoded before being proposed, because an undecodable committed entry would stop all of
-    /// them.
+    /// Propose this encoded log entry on behalf of a consensus client. Only the leader serves this.
+    /// The entry is decoded first, because an undecodable committed entry would stop every member.
     Propose(Bytes),
-    /// Do a unit of work.
+    /// Execute a share of a block's transactions.
     Work(Unit),
     /// Recover the signers of these hashes.
     Recover(Vec<SignedHash>),
     /// Return the read index: a member that has applied it has everything that is committed now.
-    /// For the leader, as above.
+    /// Only the leader serves this.
     Barrier,
-    /// Give the payload with this hash, which a consensus client has sent.
+    /// Return the payload with this hash, which a consensus client has sent.
     FetchPayload(B256),
 }
 
-/// The answer to a [`Request`].
+/// A member's response to a [`Request`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum Response {
-    /// The batch is committed and applied: one verdict a transaction, in its order.
+    /// The batch is committed and applied: one verdict per transaction, in batch order.
     Verdicts(Vec<Result<(), PoolError>>),
     /// The batch was not checked, or its outcome is unknown.
     Refused(Refusal),
-    /// To [`Request::Status`].
+    /// The response to [`Request::Status`].
     Status(NodeStatus),
     /// The entry is committed and applied.
     Proposed {
-        /// Whether it fitted the chain.
+        /// Whether the entry was valid on the current chain.
         accepted: bool,
     },
-    /// To [`Request::Work`]: the transactions were run.
+    /// The response to [`Request::Work`] when the transactions were executed.
     Executed(UnitAnswer),
-    /// To [`Request::Work`]: the subtries were hashed.
+    /// The response to [`Request::Work`] when the subtries were hashed.
     Hashed(UnitAnswer),
-    /// To [`Request::Work`]: it was not done.
+    /// The response to [`Request::Work`] when the member refused the work unit.
     NotExecuted(UnitRefusalReply),
     /// The response to [`Request::Recover`]: the sender of each signature, or `None` if it is
     /// invalid.
     Recovered(Vec<Option<Address>>),
-    /// To [`Request::Barrier`].
+    /// The response to [`Request::Barrier`].
     Reached {
-        /// The log index.
+        /// The log index that a member must apply before it serves the read.
         index: u64,
     },
-    /// To [`Request::FetchPayload`]; `None` where this node does not have it.
+    /// The response to [`Request::FetchPayload`]; `None` if the member does not have the payload.
     Payload(Option<NamedPayload>),
 }
 
 /// A node's view of itself and the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStatus {
-    /// The node.
+    /// The id of the responding node.
     pub node: NodeId,
     /// Raft term.
     pub term: u64,
@@ -116,19 +116,19 @@ pub struct NodeStatus {
 /// An error while decoding a message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
-    /// Fewer bytes than version and kind take.
+    /// The message is shorter than its version and kind bytes.
     #[error("message is too short")]
     TooShort,
-    /// Written by another version.
+    /// The message has an unsupported encoding version.
     #[error("message version {got} is not supported, expected {WIRE_VERSION}")]
     Version {
-        /// Version found.
+        /// The message's version byte.
         got: u8,
     },
     /// A message kind that is not valid in this direction.
     #[error("unexpected message kind {got}")]
     Kind {
-        /// Kind found.
+        /// The message's kind byte.
         got: u8,
     },
     /// The payload does not decode.
@@ -137,7 +137,7 @@ pub enum WireError {
     /// The payload has trailing bytes.
     #[error("malformed message: {left} bytes left over")]
     LeftOver {
-        /// Bytes.
+        /// The number of trailing bytes.
         left: usize,
     },
     /// The transactions do not decode.
@@ -161,7 +161,7 @@ impl From<EntryError> for WireError {
 }
 
 impl Request {
-    /// The message's bytes.
+    /// Encodes the request.
     pub fn encode(&self) -> Bytes {
         match self {
             Self::Submit(batch) => frame(KIND_SUBMIT, &batch.encode()),
@@ -186,7 +186,7 @@ impl Request {
         }
     }
 
-    /// Reads a request back.
+    /// Decodes a request.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         match unframe(bytes)? {
             (KIND_SUBMIT, payload) => Ok(Self::Submit(AdmitBatch::decode(payload)?)),
@@ -240,15 +240,15 @@ impl Request {
 }
 
 impl Response {
-    /// The message's bytes.
+    /// Encodes the response.
     pub fn encode(&self) -> Bytes {
         match self {
             Self::Verdicts(verdicts) => frame(KIND_VERDICTS, &to_postcard(verdicts)),
             Self::Refused(refusal) => frame(KIND_REFUSED, &to_postcard(refusal)),
             Self::Status(status) => frame(KIND_STATUS_ANSWER, &to_postcard(status)),
             Self::Proposed { accepted } => frame(KIND_PROPOSED, &to_postcard(accepted)),
-            Self::Executed(answer) => encode_answer(KIND_EXECUTED, answer),
-            Self::Hashed(answer) => encode_answer(KIND_HASHED, answer),
+            Self::Executed(response) => encode_answer(KIND_EXECUTED, response),
+            Self::Hashed(response) => encode_answer(KIND_HASHED, response),
             Self::NotExecuted(refused) => frame(KIND_NOT_EXECUTED, &to_postcard(refused)),
             Self::Recovered(senders) => frame(KIND_RECOVERED, &encode_senders(senders)),
             Self::Reached { index } => frame(KIND_REACHED, &to_postcard(index)),
@@ -258,7 +258,7 @@ impl Response {
         }
     }
 
-    /// Reads a response back.
+    /// Decodes a response.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         match unframe(bytes)? {
             (KIND_VERDICTS, payload) => from_postcard(payload).map(Self::Verdicts),
@@ -283,16 +283,16 @@ impl Response {
     }
 }
 
-/// Encodes an answer: id, member and duration as postcard, followed by the raw result.
-fn encode_answer(kind: u8, answer: &UnitAnswer) -> Bytes {
-    let header = to_postcard(&(answer.echo, answer.executor, answer.run_us));
-    [&[WIRE_VERSION, kind], &header[..], &answer.result].concat().into()
+/// Encodes a work unit's result: id, member and duration as postcard, followed by the raw result.
+fn encode_answer(kind: u8, response: &UnitAnswer) -> Bytes {
+    let header = to_postcard(&(response.echo, response.executor, response.run_us));
+    [&[WIRE_VERSION, kind], &header[..], &response.result].concat().into()
 }
 
 fn decode_answer(payload: &[u8]) -> Result<UnitAnswer, WireError> {
     let (header, result) = postcard::take_from_bytes::<(UnitId, NodeId, u64)>(payload)?;
-    let (echo, executor, run_us) = header;
-    Ok(UnitAnswer { echo, executor, run_us, result: Bytes::copy_from_slice(result) })
+    let (unit_id, executor, run_us) = header;
+    Ok(UnitAnswer { echo: unit_id, executor, run_us, result: Bytes::copy_from_slice(result) })
 }
 
 fn frame(kind: u8, payload: &[u8]) -> Bytes {

@@ -1,21 +1,21 @@
 //! The map from accounts to the members that work on them.
 //!
 //! A partition is the first byte of `keccak256(address)`: one subtrie of the state trie. The map
-//! only decides where work is done, so it is not replicated: each leader draws one up for its term,
-//! and every unit of work names its epoch (decision 0014).
+//! only decides where work is done, so it is not replicated: each leader creates one for its term,
+//! and every work unit carries its epoch (decision 0014).
 
 use alloy_primitives::{Address, keccak256};
 use blockraft_primitives::{NodeId, node_number};
 
-/// Partitions of the accounts.
+/// Number of account partitions: one for each first byte of a hashed address.
 pub const PARTITION_COUNT: usize = 256;
 
-/// All accounts whose hashed address begins with this byte.
+/// Identifies a partition: the accounts whose hashed address begins with this byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PartitionId(pub u8);
 
 impl PartitionId {
-    /// The partition that holds an account.
+    /// Returns the partition that holds an account.
     pub fn of(address: Address) -> Self {
         Self(keccak256(address)[0])
     }
@@ -30,7 +30,8 @@ pub struct PartitionMap {
 }
 
 impl PartitionMap {
-    /// The first map of a term: neighbouring partitions in equal parts. `members` is not empty.
+    /// Creates the first map of a term, in which each member owns an equal range of consecutive
+    /// partitions. `members` must not be empty.
     pub fn split_evenly(members: &[NodeId]) -> Self {
         let members = sort_members(members);
         let owner = |partition: usize| members[partition * members.len() / PARTITION_COUNT];
@@ -68,7 +69,7 @@ impl PartitionMap {
         self.owners[usize::from(partition.0)]
     }
 
-    /// The partitions of one member, ascending.
+    /// Returns the partitions that a member owns, in ascending order.
     pub fn partitions_of(&self, node: NodeId) -> Vec<PartitionId> {
         let owned = self.owners.iter().enumerate().filter(|(_, owner)| **owner == node);
         owned.map(|(partition, _)| PartitionId(partition as u8)).collect()

@@ -30,11 +30,11 @@ use writes::WriteModel;
 const WORK_NS_MIN: u64 = 1_000_000;
 /// Minimum CPU time of a call that is worth planning, in nanoseconds.
 const CALL_NS_MIN: u64 = 20_000;
-/// Leader's work for a transaction that another member ran: to receive, decode and validate its
-/// outcome.
+/// The leader's time to receive, decode and validate the outcome of a transaction that another
+/// member executed, in nanoseconds.
 const REMOTE_OUTCOME_NS: u64 = 4_000;
-/// Leader's work for each transaction besides running it (admission, log, trie); other members
-/// cannot take it over.
+/// The leader's time per transaction besides executing it (admission, log, trie), in nanoseconds.
+/// Other members cannot take this work over.
 const LEADER_NS: u64 = 6_000;
 /// If a block must be distributed, the leader's other work counts as at most 1 / `LEADER_PART` of
 /// the block's.
@@ -54,11 +54,11 @@ const RECORDING_INTERVAL_NS: u64 = 100_000;
 /// A member that may get work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Worker {
-    /// The member.
+    /// The member's node id.
     pub node: NodeId,
     /// The member's run time relative to this node's; 1000 is the same.
     pub slowness_permille: u64,
-    /// Fixed cost of giving it work: the round trip, nanoseconds.
+    /// Fixed cost of giving the member work: the round-trip time, in nanoseconds.
     pub overhead_ns: u64,
 }
 
@@ -72,11 +72,11 @@ impl Worker {
 /// A part of a block that one thread runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Share {
-    /// The member that it is meant for.
+    /// The member that the share is assigned to.
     pub node: NodeId,
-    /// Ascending indices in the block.
+    /// Indices of the share's transactions in the block, ascending.
     pub indices: Vec<usize>,
-    /// Predicted run time on this node, nanoseconds.
+    /// Predicted run time on this node, in nanoseconds.
     pub cost_ns: u64,
 }
 
@@ -85,11 +85,11 @@ pub struct Share {
 pub enum Distribution {
     /// Never distribute execution.
     Off,
-    /// If that is predicted to save time.
+    /// Distribute a block if that is predicted to save time.
     #[default]
     Auto,
-    /// Whenever another member is available. Each group of pool transactions goes to the owner of
-    /// its anchor's partition.
+    /// Distribute whenever another member is available. Each group of pool transactions goes to the
+    /// owner of its anchor's partition.
     Always,
 }
 
@@ -104,29 +104,29 @@ impl Distribution {
     }
 }
 
-/// Why a node does a block's work alone.
+/// The reason why a node executes a block without other members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LocalReason {
     /// Distribution is switched off.
     Off,
     /// No other member is available and fast enough.
     Alone,
-    /// Too little work.
+    /// The block has too little work to be worth distributing.
     Light,
-    /// The parts would conflict too much, or the round trips are too long.
+    /// The shares would conflict too much, or the round trips are too long.
     NoGain,
     /// This node does not lead in the term that the block is built in.
     Deposed,
-    /// This node owns the anchors of all groups.
+    /// Every group of transactions is anchored in a partition that this node owns.
     OwnPartition,
 }
 
 impl LocalReason {
-    /// All of them.
+    /// Every reason for local execution.
     pub const ALL: [Self; 6] =
         [Self::Off, Self::Alone, Self::Light, Self::NoGain, Self::Deposed, Self::OwnPartition];
 
-    /// The reason in one word, for metrics.
+    /// Returns the reason's metric label.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Off => "off",
@@ -150,7 +150,7 @@ pub enum PlanMode {
     IfFaster,
 }
 
-/// The members that can execute a block.
+/// The inputs for planning a block: the available members, and the rules for using them.
 #[derive(Clone, Copy, Debug)]
 pub struct PlanOptions<'a> {
     /// The owners of the partitions.
@@ -165,7 +165,7 @@ pub struct PlanOptions<'a> {
     pub version: ClusterVersion,
 }
 
-/// Returns whether members return the outcomes of 0.3 under a cluster version.
+/// Returns whether members return outcomes in the format of release 0.3 under a cluster version.
 pub(crate) fn has_legacy_outcomes(version: ClusterVersion) -> bool {
     version < ClusterVersion::V5
 }
@@ -194,7 +194,8 @@ pub struct Plan {
 pub struct TxGroup {
     /// Number of transactions in the group.
     pub size: u32,
-    /// The anchor's partition; `None` if the group was moved away from its owners.
+    /// The partition that determined the group's member; `None` if the group was placed on a member
+    /// that owns none of its accounts.
     pub anchor: Option<PartitionId>,
 }
 
@@ -232,8 +233,8 @@ pub struct BlockFeedback {
     pub writes: Vec<Write>,
     /// The shares that this node ran, and how long each took one thread.
     pub own: Vec<(Vec<usize>, RunTime)>,
-    /// The transactions that ran in shares, and whether each outcome was kept. Empty for a local
-    /// block.
+    /// The transactions that ran in shares, and whether each outcome passed validation. Empty for a
+    /// local block.
     pub outcomes: Vec<(usize, bool)>,
 }
 
@@ -280,9 +281,14 @@ impl Planner {
         };
         let conflicts = self.writes.conflicts(transactions, costs_ns, format);
         let anchors = Anchors::new(transactions, options.map, options.workers);
-        let is_binding = mode == PlanMode::Binding;
-        let placer =
-            Placer { workers: &workers, threads, reserved_ns, anchors: Some(&anchors), is_binding };
+        let is_by_partition = mode == PlanMode::Binding;
+        let placer = Placer {
+            workers: &workers,
+            threads,
+            reserved_ns,
+            anchors: Some(&anchors),
+            is_binding: is_by_partition,
+        };
         let placement = placer.place(&conflicts);
         let is_useful = match mode {
             PlanMode::IfFaster => estimate.is_improved_by(&placement, workers[0].node),
@@ -291,8 +297,8 @@ impl Planner {
         if is_useful { Ok(placement.plan) } else { Err(LocalReason::NoGain) }
     }
 
-    /// Plans a block that this node runs alone on `threads` threads. `distribution` is the policy
-    /// that applies to later blocks.
+    /// Plans a block that this node executes locally on `threads` threads. `distribution` is the
+    /// policy that applies to later blocks.
     pub(crate) fn plan_local(
         &mut self,
         transactions: &[Transaction],
@@ -323,7 +329,8 @@ impl Planner {
         }
         self.recording_pause_ns = self.recording_pause_ns.saturating_sub(work_ns);
         if self.recording_pause_ns == 0 && (is_planned || distribution == Distribution::Auto) {
-            (plan.record_writes, self.recording_pause_ns) = (true, count * RECORDING_INTERVAL_NS);
+            plan.record_writes = true;
+            self.recording_pause_ns = count * RECORDING_INTERVAL_NS;
         }
         plan
     }
@@ -364,11 +371,12 @@ impl Planner {
 
     /// Updates the predictions with an executed block.
     pub fn learn(&mut self, transactions: &[Transaction], feedback: &BlockFeedback) {
-        let BlockFeedback { gas_used, writes, own, outcomes } = feedback;
+        let BlockFeedback { gas_used, writes, own: local_runs, outcomes } = feedback;
         // This precedes the creation of new kinds' profiles: a first block says nothing about the
         // quality of learned predictions.
-        let ran =
-            outcomes.iter().filter_map(|(index, kept)| Some((transactions.get(*index)?, *kept)));
+        let ran = outcomes
+            .iter()
+            .filter_map(|(index, is_valid)| Some((transactions.get(*index)?, *is_valid)));
         self.costs.record_outcomes(ran);
         if outcomes.is_empty() && !writes.is_empty() {
             self.costs.decay_stale_rates(transactions);
@@ -377,7 +385,7 @@ impl Planner {
             let Some(tx) = transactions.get(*index) else { continue };
             self.costs.record_gas(tx, *gas_used);
         }
-        for (indices, time) in own {
+        for (indices, time) in local_runs {
             let share = indices.iter().filter_map(|index| transactions.get(*index));
             self.costs.calibrate(share, *time);
         }
@@ -396,12 +404,12 @@ struct Estimate {
     work_ns: u64,
     /// The leader's work besides running transactions.
     leader_ns: u64,
-    /// The leader's time if it runs the block alone.
+    /// The leader's time if it executes the whole block locally.
     alone_ns: u64,
     /// The leader's gain if other members ran all heavy calls, at no cost but its own work on their
     /// outcomes.
     saved_ns_max: u64,
-    /// The re-execution that recent distributed blocks suggest.
+    /// The expected re-execution time, judging by recent distributed blocks.
     stale_ns: u64,
 }
 
@@ -412,8 +420,8 @@ impl Estimate {
         let heavy = costs.iter().filter(|cost| cost.is_heavy);
         let saved = heavy.map(|cost| (cost.run_ns / threads).saturating_sub(REMOTE_OUTCOME_NS));
         let stale_ns = costs.iter().map(|cost| cost.stale_ns).sum();
-        let alone_ns = work_ns / threads + leader_ns;
-        Self { work_ns, leader_ns, alone_ns, saved_ns_max: saved.sum(), stale_ns }
+        let local_ns = work_ns / threads + leader_ns;
+        Self { work_ns, leader_ns, alone_ns: local_ns, saved_ns_max: saved.sum(), stale_ns }
     }
 
     /// Rejects a block that no placement could make faster, before its conflicts are predicted.
@@ -429,10 +437,15 @@ impl Estimate {
 
     /// Returns whether a placement is sufficiently faster than running the block on `leader` alone.
     fn is_improved_by(&self, placement: &Placement, leader: NodeId) -> bool {
-        let Placement { plan: Plan { shares, .. }, finish_ns, own_finish_ns, stale_ns } = placement;
+        let Placement {
+            plan: Plan { shares, .. },
+            finish_ns,
+            own_finish_ns: local_finish_ns,
+            stale_ns,
+        } = placement;
         let remote = shares.iter().filter(|share| share.node != leader);
         let remote_count: u64 = remote.map(|share| share.indices.len() as u64).sum();
-        let parallel_ns = (own_finish_ns + remote_count * REMOTE_OUTCOME_NS).max(*finish_ns);
+        let parallel_ns = (local_finish_ns + remote_count * REMOTE_OUTCOME_NS).max(*finish_ns);
         let unplaced_ns = self.work_ns - shares.iter().map(|share| share.cost_ns).sum::<u64>();
         let serial_ns = unplaced_ns + self.stale_ns.max(*stale_ns);
         // The commit follows the longest share, whatever else the leader does while it waits.

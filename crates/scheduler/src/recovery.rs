@@ -1,5 +1,5 @@
-//! Chooses the member that recovers the senders of a batch. Recovery is most of the work of a
-//! transfer and needs only hash and signature, so a leader leaves it to the other members
+//! Chooses the member that recovers the senders of a batch. Sender recovery is most of the work of
+//! a value transfer and needs only hash and signature, so a leader leaves it to the other members
 //! ([`RecoveryPolicy::Auto`]).
 
 use crate::Micros;
@@ -13,32 +13,34 @@ use blockraft_primitives::{
 use blockraft_txpool::{AdmissionRules, PoolError, rejects_high_s, unsigned_sender};
 use std::collections::BTreeMap;
 
-/// A smaller batch is recovered locally: the round trip to another member would take longer.
+/// Minimum size of a batch whose sender recovery is delegated. For a smaller one, the round trip to
+/// another member would take longer than recovering locally.
 const BATCH_LEN_MIN: usize = 16;
-/// Bytes of a [`SignedHash`] between members.
+/// Encoded size of a [`SignedHash`] in a peer message, in bytes.
 const SIGNED_HASH_BYTES: usize = 32 + 65;
 /// Offset of the recovery id in Ethereum's signatures.
 const ID_OFFSET: u8 = 27;
-/// Bytes of a recovered sender between members.
+/// Encoded size of a recovered sender in a peer message, in bytes.
 const SENDER_BYTES: usize = 1 + 20;
 
-/// Most doublings of the pause after repeated failures.
+/// Maximum number of times that a peer's backoff doubles after repeated failures.
 const PAUSE_DOUBLINGS_MAX: u32 = 5;
 
 /// Which member recovers senders.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum RecoveryPolicy {
-    /// The gateway; a leader delegates to other members as long as they keep up.
+    /// The member that received the transactions recovers their senders, but a leader delegates to
+    /// other members as long as they keep up.
     #[default]
     Auto,
-    /// The member that received the transactions.
+    /// The member that received the transactions always recovers their senders.
     Gateway,
-    /// The leader.
+    /// The leader recovers all senders.
     Leader,
 }
 
-/// The signature and hash from which the sender is recovered. From Homestead on a high s is invalid
-/// (EIP-2); this is checked here, so that recovery does not depend on the fork.
+/// Returns the signature and hash from which the sender is recovered. From Homestead on a high s is
+/// invalid (EIP-2); this is checked here, so that sender recovery does not depend on the hardfork.
 pub fn signed_hash(tx: &TxEnvelope, rules: &AdmissionRules) -> Result<SignedHash, PoolError> {
     let signature = tx.signature();
     let is_signed = unsigned_sender(tx, rules).is_none();
@@ -48,15 +50,15 @@ pub fn signed_hash(tx: &TxEnvelope, rules: &AdmissionRules) -> Result<SignedHash
     Ok(SignedHash::new(signature, tx.signature_hash()))
 }
 
-pub(crate) fn encode_signed(all: &[SignedHash]) -> Vec<u8> {
+pub(crate) fn encode_signed(signed_hashes: &[SignedHash]) -> Vec<u8> {
     let encode = |signed: &SignedHash| {
         let [r, s] = [signed.r, signed.s].map(|number| number.to_be_bytes::<32>());
         [&signed.hash[..], &r, &s, &[signed.recovery_id.wrapping_add(ID_OFFSET)]].concat()
     };
-    all.iter().flat_map(encode).collect()
+    signed_hashes.iter().flat_map(encode).collect()
 }
 
-/// Decodes the list; `None` if the length is not a multiple of the item size.
+/// Decodes a list of signed hashes; `None` if the length is not a multiple of the item size.
 pub(crate) fn decode_signed(bytes: &[u8]) -> Option<Vec<SignedHash>> {
     let (chunks, []) = bytes.as_chunks::<SIGNED_HASH_BYTES>() else { return None };
     let decode = |chunk: &[u8; SIGNED_HASH_BYTES]| {
@@ -80,10 +82,10 @@ pub(crate) fn encode_senders(senders: &[Option<Address>]) -> Vec<u8> {
     senders.iter().flat_map(encode).collect()
 }
 
-/// Decodes the list; `None` if the length is not a multiple of the item size.
+/// Decodes a list of recovered senders; `None` if the length is not a multiple of the item size.
 pub(crate) fn decode_senders(bytes: &[u8]) -> Option<Vec<Option<Address>>> {
     let (chunks, []) = bytes.as_chunks::<SENDER_BYTES>() else { return None };
-    let decode = |[known, address @ ..]: &[u8; SENDER_BYTES]| match known {
+    let decode = |[has_sender, address @ ..]: &[u8; SENDER_BYTES]| match has_sender {
         0 => Some(None),
         1 => Some(Some(Address::from_slice(address))),
         _ => None,
@@ -91,7 +93,7 @@ pub(crate) fn decode_senders(bytes: &[u8]) -> Option<Vec<Option<Address>>> {
     chunks.iter().map(decode).collect()
 }
 
-/// Chooses the member that recovers a node's next batch.
+/// Chooses the member that recovers the senders of a node's next batch of transactions.
 #[derive(Clone, Debug, Default)]
 pub struct RecoveryBalancer {
     recover_at: RecoveryPolicy,
@@ -101,33 +103,36 @@ pub struct RecoveryBalancer {
 
 #[derive(Clone, Debug, Default)]
 struct Peer {
-    /// Batches that it has been given and has not answered.
+    /// Number of batches sent to the peer that have had no response.
     in_flight: usize,
-    /// When it was last given one, counted in batches.
+    /// Sequence number of the last batch that was sent to the peer.
     last: u64,
-    /// Number of failures in a row, and the end of the pause.
+    /// Number of consecutive failures.
     failures: u32,
+    /// The end of the backoff after the last failure.
     avoided_until: Micros,
 }
 
 impl RecoveryBalancer {
     /// Creates a balancer with no batches in flight.
-    pub fn new(recover_at: RecoveryPolicy) -> Self {
-        Self { recover_at, ..Self::default() }
+    pub fn new(policy: RecoveryPolicy) -> Self {
+        Self { recover_at: policy, ..Self::default() }
     }
 
-    /// The member that recovers a batch of `count` transactions; `None` for this node. The caller
-    /// reports the result with [`Self::record_result`]. `others` are the other voters.
+    /// Chooses the member that recovers the senders of `count` transactions; `None` for this node.
+    /// The caller reports the result with [`Self::record_result`]. `voters` are the candidates,
+    /// among which `node` itself is ignored.
     pub fn choose(
         &mut self,
         now: Micros,
-        (node, leader): (NodeId, Option<NodeId>),
-        others: impl IntoIterator<Item = NodeId>,
+        node: NodeId,
+        leader: Option<NodeId>,
+        voters: impl IntoIterator<Item = NodeId>,
         count: usize,
     ) -> Option<NodeId> {
-        let leads = leader == Some(node);
-        let may = |peer: &NodeId| match self.recover_at {
-            RecoveryPolicy::Auto => leads && count >= BATCH_LEN_MIN,
+        let is_leader = leader == Some(node);
+        let is_allowed = |peer: &NodeId| match self.recover_at {
+            RecoveryPolicy::Auto => is_leader && count >= BATCH_LEN_MIN,
             RecoveryPolicy::Gateway => false,
             RecoveryPolicy::Leader => leader == Some(*peer),
         };
@@ -136,9 +141,10 @@ impl RecoveryBalancer {
                 known.in_flight < RECOVERY_IN_FLIGHT_MAX && known.avoided_until <= now
             })
         };
-        let free = others.into_iter().filter(|peer| *peer != node && may(peer) && is_free(peer));
-        let burden = |peer: &NodeId| self.peers.get(peer).map(|p| (p.in_flight, p.last));
-        let chosen = free.min_by_key(burden)?;
+        let free =
+            voters.into_iter().filter(|peer| *peer != node && is_allowed(peer) && is_free(peer));
+        let load = |peer: &NodeId| self.peers.get(peer).map(|p| (p.in_flight, p.last));
+        let chosen = free.min_by_key(load)?;
         self.batches += 1;
         let peer = self.peers.entry(chosen).or_default();
         peer.in_flight += 1;
@@ -172,8 +178,8 @@ mod tests {
 
     const NOW: Micros = Micros(5);
 
-    fn choose(recoverers: &mut RecoveryBalancer, node: NodeId, count: usize) -> Option<NodeId> {
-        recoverers.choose(NOW, (node, Some(1)), [1, 2, 3], count)
+    fn choose(balancer: &mut RecoveryBalancer, node: NodeId, count: usize) -> Option<NodeId> {
+        balancer.choose(NOW, node, Some(1), [1, 2, 3], count)
     }
 
     fn rules() -> AdmissionRules {
@@ -183,63 +189,61 @@ mod tests {
 
     #[test]
     fn sender_recovery_batches_are_assigned_round_robin_within_capacity() {
-        let mut recoverers = RecoveryBalancer::new(RecoveryPolicy::Auto);
-        let mut given = Vec::new();
-        while let Some(peer) = choose(&mut recoverers, 1, 50) {
-            given.push(peer);
+        let mut balancer = RecoveryBalancer::new(RecoveryPolicy::Auto);
+        let mut assigned = Vec::new();
+        while let Some(peer) = choose(&mut balancer, 1, 50) {
+            assigned.push(peer);
         }
-        assert_eq!(given, [2, 3].repeat(RECOVERY_IN_FLIGHT_MAX));
-        recoverers.record_result(NOW, 3, true);
-        assert_eq!(choose(&mut recoverers, 1, 50), Some(3));
-        assert_eq!(choose(&mut recoverers, 1, 50), None);
+        assert_eq!(assigned, [2, 3].repeat(RECOVERY_IN_FLIGHT_MAX));
+        balancer.record_result(NOW, 3, true);
+        assert_eq!(choose(&mut balancer, 1, 50), Some(3));
+        assert_eq!(choose(&mut balancer, 1, 50), None);
     }
 
     #[test]
     fn failed_recovery_worker_is_skipped_during_backoff() {
-        let mut recoverers = RecoveryBalancer::new(RecoveryPolicy::Auto);
-        assert_eq!(choose(&mut recoverers, 1, 50), Some(2));
-        recoverers.record_result(NOW, 2, false);
-        assert_eq!(choose(&mut recoverers, 1, 50), Some(3));
-        assert_eq!(choose(&mut recoverers, 1, 50), Some(3));
+        let mut balancer = RecoveryBalancer::new(RecoveryPolicy::Auto);
+        assert_eq!(choose(&mut balancer, 1, 50), Some(2));
+        balancer.record_result(NOW, 2, false);
+        assert_eq!(choose(&mut balancer, 1, 50), Some(3));
+        assert_eq!(choose(&mut balancer, 1, 50), Some(3));
         let later = NOW.after(RECOVERY_PAUSE_US);
-        assert_eq!(recoverers.choose(later, (1, Some(1)), [2, 3], 50), Some(2));
+        assert_eq!(balancer.choose(later, 1, Some(1), [2, 3], 50), Some(2));
     }
 
     #[test]
     fn repeated_failures_of_a_sender_recovery_worker_increase_its_backoff() {
-        let mut recoverers = RecoveryBalancer::new(RecoveryPolicy::Auto);
-        let choose = |recoverers: &mut RecoveryBalancer, at: Micros| {
-            recoverers.choose(at, (1, Some(1)), [2], 50)
-        };
+        let mut balancer = RecoveryBalancer::new(RecoveryPolicy::Auto);
+        let choose =
+            |balancer: &mut RecoveryBalancer, at: Micros| balancer.choose(at, 1, Some(1), [2], 50);
         let mut now = NOW;
-        for pause in [1, 2, 4, 8, 16, 32, 32] {
-            // Two are on their way when it stops, and fail one after the other.
-            assert_eq!(choose(&mut recoverers, now), Some(2));
-            assert_eq!(choose(&mut recoverers, now), Some(2));
-            recoverers.record_result(now, 2, false);
-            recoverers.record_result(now.after(1), 2, false);
-            let until = now.after(RECOVERY_PAUSE_US * pause);
-            assert_eq!(choose(&mut recoverers, Micros(until.0 - 1)), None);
+        for backoff_factor in [1, 2, 4, 8, 16, 32, 32] {
+            // Two batches are in flight when the peer stops, and fail one after the other.
+            assert_eq!(choose(&mut balancer, now), Some(2));
+            assert_eq!(choose(&mut balancer, now), Some(2));
+            balancer.record_result(now, 2, false);
+            balancer.record_result(now.after(1), 2, false);
+            let until = now.after(RECOVERY_PAUSE_US * backoff_factor);
+            assert_eq!(choose(&mut balancer, Micros(until.0 - 1)), None);
             now = until;
         }
-        assert_eq!(choose(&mut recoverers, now), Some(2));
-        recoverers.record_result(now, 2, true);
-        assert_eq!(choose(&mut recoverers, now), Some(2));
-        recoverers.record_result(now, 2, false);
-        assert_eq!(choose(&mut recoverers, now.after(RECOVERY_PAUSE_US)), Some(2));
+        assert_eq!(choose(&mut balancer, now), Some(2));
+        balancer.record_result(now, 2, true);
+        assert_eq!(choose(&mut balancer, now), Some(2));
+        balancer.record_result(now, 2, false);
+        assert_eq!(choose(&mut balancer, now.after(RECOVERY_PAUSE_US)), Some(2));
     }
 
     #[test]
     fn config_and_leadership_decide_whether_senders_are_recovered_locally_or_remotely() {
-        let chosen =
-            |recover_at, node, count| choose(&mut RecoveryBalancer::new(recover_at), node, count);
+        let chosen = |policy, node, count| choose(&mut RecoveryBalancer::new(policy), node, count);
         assert_eq!(chosen(RecoveryPolicy::Auto, 1, 1), None, "too few");
         assert_eq!(chosen(RecoveryPolicy::Auto, 2, 50), None, "a gateway that does not lead");
         assert_eq!(chosen(RecoveryPolicy::Gateway, 1, 50), None);
         assert_eq!(chosen(RecoveryPolicy::Leader, 1, 50), None, "it is the leader");
         assert_eq!(chosen(RecoveryPolicy::Leader, 2, 1), Some(1));
-        let mut recoverers = RecoveryBalancer::new(RecoveryPolicy::Leader);
-        assert_eq!(recoverers.choose(NOW, (2, None), [1, 3], 50), None, "nobody leads");
+        let mut balancer = RecoveryBalancer::new(RecoveryPolicy::Leader);
+        assert_eq!(balancer.choose(NOW, 2, None, [1, 3], 50), None, "nobody leads");
     }
 
     #[test]

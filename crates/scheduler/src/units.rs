@@ -1,29 +1,29 @@
-//! Units of work that one member performs for another: requests, admission checks and responses.
+//! Work units, which one member executes for another: requests, fencing checks and responses.
 //!
-//! A unit names everything that its result depends on: the cluster, the leader and its term, the
-//! height and the parent of the block, the epoch of the partition map, the share and the attempt. A
-//! member refuses a unit that does not fit its own state; the sender counts an answer only if it
-//! repeats the unit's id.
+//! A work unit names everything that its result depends on: the cluster, the leader and its term,
+//! the height and the parent of the block, the epoch of the partition map, the share and the
+//! attempt. A member refuses a work unit that does not match its local state; the sender accepts a
+//! result only if it echoes the work unit's id.
 //!
-//! A payload that a consensus client sends may be shared out by the member that is asked about it,
-//! leader or not. Such a unit carries header and transactions, so its result does not depend on
-//! leadership or pool.
+//! A payload that a consensus client sends may be distributed by the member that received it,
+//! leader or not. Such a work unit carries header and transactions, so its result does not depend
+//! on leadership or pool.
 
-use crate::jobs::JobId;
+use crate::job_id::JobId;
 use alloy_consensus::Header;
 use alloy_primitives::{Address, B256, Bytes};
 use blockraft_primitives::{AdmissionId, NodeId, PartitionSet, Transaction};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// The position in the chain and in the leadership that a unit belongs to.
+/// A work unit's fencing token: the cluster, the leadership and the block that it belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Fence {
-    /// The cluster.
+    /// The cluster id.
     pub cluster: B256,
-    /// The term of the leader that sent it; 0 for a part of a payload.
+    /// The term of the leader that sent the work unit; 0 for a share of a payload.
     pub term: u64,
-    /// The member that sent it.
+    /// The member that sent the work unit.
     pub leader: NodeId,
     /// Height of the block.
     pub height: u64,
@@ -33,34 +33,34 @@ pub struct Fence {
     pub epoch: u64,
 }
 
-/// Identifies a unit.
+/// Identifies a work unit: one attempt to execute one share of a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct UnitId {
-    /// Where it belongs.
+    /// The cluster, the leadership and the block that the work unit belongs to.
     pub fence: Fence,
-    /// The job, within the sender's process.
+    /// The job's id, which is unique within the sending process.
     pub job: JobId,
-    /// Number of the share within the job.
+    /// Index of the share within the job.
     pub share: u32,
-    /// 1, or 2 for the one repetition.
+    /// The attempt number: 1, or 2 for the only retry.
     pub attempt: u32,
 }
 
-/// A share of a block's work, done on the state of the block's parent.
+/// A request to execute a share of a block on the state of the block's parent.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Unit {
-    /// The unit's id, which the response repeats.
+    /// The work unit's id, which the response echoes.
     pub id: UnitId,
     /// The work to perform.
     pub work: UnitWork,
 }
 
-/// The work of a unit.
+/// The task that a work unit requests from a member.
 #[derive(Clone, Debug, PartialEq)]
 pub enum UnitWork {
-    /// Run a part of a block that a leader builds from the pool.
+    /// Execute a share of a block that a leader builds from the pool.
     Pool(PoolWork),
-    /// Run a part of a payload.
+    /// Execute a share of a consensus client's payload.
     Payload(PayloadWork),
     /// Hash subtries of a block. Only a leader of an earlier release sends this, and it is always
     /// refused.
@@ -78,7 +78,7 @@ impl UnitWork {
     }
 }
 
-/// Transactions of a payload.
+/// A task to execute some transactions of a consensus client's payload.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PayloadWork {
     /// The block's header, as far as transactions can see it.
@@ -87,93 +87,95 @@ pub struct PayloadWork {
     pub transactions: Vec<Transaction>,
 }
 
-/// Transactions of the pool.
+/// A task to execute some pooled transactions in a block that the leader is building.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PoolWork {
-    /// The block's, seconds since 1970.
+    /// The block timestamp, in Unix seconds.
     pub timestamp: u64,
-    /// The block's.
+    /// The block's fee recipient.
     pub fee_recipient: Address,
-    /// The block's.
+    /// The block gas limit.
     pub gas_limit: u64,
     /// Index of a log entry after which the pool holds the transactions.
     pub pool_index: u64,
-    /// In block order; bytes and senders are in every member's pool.
+    /// Admission ids of the transactions, in block order. Their bytes and senders are in every
+    /// member's pool.
     pub transactions: Vec<AdmissionId>,
 }
 
-/// Subtries to hash.
+/// A task to hash subtries of the state trie. Only leaders of earlier releases send it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SubtrieWork {
-    /// The subtries.
+    /// The partitions whose subtries are to be hashed.
     pub partitions: PartitionSet,
     /// The block's state changes in these subtries, encoded by the primitives crate.
     pub changes: Bytes,
 }
 
-/// The answer to a unit that was done.
+/// A member's response to a work unit that it has executed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnitAnswer {
-    /// The unit's id.
+    /// The id of the executed work unit.
     pub echo: UnitId,
-    /// The member that did it.
+    /// The member that executed the work unit.
     pub executor: NodeId,
-    /// Duration without waiting, microseconds.
+    /// Execution time without any waiting, in microseconds.
     pub run_us: u64,
-    /// Outcomes by index in the unit, encoded by the execution crate.
+    /// The transactions' outcomes by index in the work unit, encoded by the execution crate.
     pub result: Bytes,
 }
 
-/// The answer to a unit that was not done.
+/// A member's response to a work unit that it has refused.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnitRefusalReply {
-    /// The unit's id.
+    /// The id of the refused work unit.
     pub echo: UnitId,
-    /// The member that refused it.
+    /// The member that refused the work unit.
     pub executor: NodeId,
-    /// Why.
+    /// The reason for the refusal.
     pub refusal: UnitRefusal,
 }
 
-/// Why a member does not do a unit.
+/// The reason why a member refuses to execute a work unit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum UnitRefusal {
-    /// The unit is for another cluster.
+    /// The work unit is for another cluster.
     #[error("the request is for a different cluster: this member's cluster id is {expected}")]
     Cluster {
-        /// The member's own cluster.
+        /// The refusing member's cluster id.
         expected: B256,
     },
     /// The sender's term is over.
     #[error("the request has a stale term: the current term is {known}")]
     Term {
-        /// A later term.
+        /// The latest term that the refusing member knows.
         known: u64,
     },
-    /// Another node leads in that term.
+    /// The sender is not the leader of the work unit's term.
     #[error("the request is not from the leader of its term, node {known}")]
     Leader {
-        /// The leader of that term.
+        /// The actual leader of the work unit's term.
         known: NodeId,
     },
     /// The partition map was replaced.
     #[error("the request uses a different partition map: the current epoch is {known}")]
     Epoch {
-        /// The newer epoch.
+        /// The epoch of the newer partition map.
         known: u64,
     },
-    /// The parent, or the pool that the block was built from, did not get here in time.
+    /// The member did not apply the block's parent, or the log entries that admit its transactions,
+    /// in time.
     #[error("this member is behind: it has reached only block {height} and log entry {applied}")]
     Lagging {
-        /// The member's head.
+        /// The height of the member's head block.
         height: u64,
-        /// The last log entry that it applied.
+        /// Index of the last log entry that the member has applied.
         applied: u64,
     },
-    /// A block at that height is applied already.
+    /// The member has already applied a block at the work unit's height.
     #[error("the request is stale: this member is already at block {height}")]
     Passed {
-        /// The member's head.
+        /// The height of the member's head block.
         height: u64,
     },
     /// The chain has another block in the parent's place.
@@ -185,10 +187,10 @@ pub enum UnitRefusal {
     /// The pool does not hold a transaction.
     #[error("transaction {id} is not in the pool")]
     Transaction {
-        /// The first such.
+        /// The admission id of the first missing transaction.
         id: AdmissionId,
     },
-    /// Too many units wait already, or this one is too long.
+    /// Too many work units are queued already, or this one is too large.
     #[error("busy")]
     Busy,
     /// The state could not be read, or the kind of work is not supported.
@@ -197,7 +199,7 @@ pub enum UnitRefusal {
 }
 
 impl UnitRefusal {
-    /// The reason in one word, for metrics.
+    /// Returns the reason's metric label.
     pub const fn name(&self) -> &'static str {
         match self {
             Self::Cluster { .. } => "cluster",
@@ -214,49 +216,49 @@ impl UnitRefusal {
     }
 }
 
-/// A member's view of leadership, chain and log when a unit arrives.
+/// A member's view of leadership, chain and log when a work unit arrives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ExecutorPosition {
     /// The executor's cluster id.
     pub cluster: B256,
-    /// The latest term that it knows.
+    /// The latest Raft term that the executor knows.
     pub term: u64,
-    /// The leader of that term, if known.
+    /// The leader of the latest term, if known.
     pub leader: Option<NodeId>,
-    /// Height of the last block that it applied.
+    /// Height of the last block that the executor has applied.
     pub height: u64,
-    /// Hash of that block.
+    /// Hash of the last block that the executor has applied.
     pub head: B256,
-    /// The last log entry that it applied.
+    /// Index of the last log entry that the executor has applied.
     pub applied: u64,
 }
 
 impl ExecutorPosition {
-    /// The refusal of a unit that has waited too long.
+    /// Returns the refusal for a work unit that has waited too long for this member to catch up.
     pub const fn lag_refusal(&self) -> UnitRefusal {
         UnitRefusal::Lagging { height: self.height, applied: self.applied }
     }
 }
 
-/// Whether a unit may run.
+/// A member's decision on whether to execute a work unit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UnitDecision {
-    /// Now, on the state of the block's parent.
+    /// Execute the work unit now, on the state of the block's parent.
     Run,
-    /// Perhaps when more has been applied; after a time limit the member answers
+    /// Check again when more has been applied. After a timeout, the member responds with
     /// [`ExecutorPosition::lag_refusal`].
     Wait,
-    /// The unit is refused for good.
+    /// Refuse the work unit permanently.
     Refuse(UnitRefusal),
 }
 
-/// Decides whether units may run, and remembers the newest leadership that it has seen.
+/// Decides whether work units may run, and remembers the newest leadership that it has seen.
 #[derive(Clone, Debug, Default)]
 pub struct UnitGuard {
     newest: Leadership,
 }
 
-/// The leadership and partition map behind a unit.
+/// The term, the leader and the partition map epoch under which a work unit was sent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Leadership {
     term: u64,
@@ -265,9 +267,9 @@ struct Leadership {
 }
 
 impl UnitGuard {
-    /// Decides whether a unit may run. The newest leadership seen is remembered, and older units
-    /// are refused from then on. Any member may share out a payload: only cluster and parent must
-    /// fit, and the parent may lie below the head.
+    /// Decides whether a work unit may run. The newest leadership seen is remembered, and older
+    /// work units are refused from then on. Any member may distribute a payload: only cluster and
+    /// parent must match, and the parent may lie below the head.
     pub fn check(&mut self, unit: &Unit, position: &ExecutorPosition) -> UnitDecision {
         let fence = &unit.id.fence;
         let pool_index = match &unit.work {
@@ -295,7 +297,7 @@ impl UnitGuard {
     }
 }
 
-/// The reason to refuse a unit for its cluster, leadership or partition map.
+/// Returns the reason to refuse a work unit for its cluster, leadership or partition map.
 fn refusal(newest: Leadership, fence: &Fence, position: &ExecutorPosition) -> Option<UnitRefusal> {
     if fence.cluster != position.cluster {
         return Some(UnitRefusal::Cluster { expected: position.cluster });
@@ -365,13 +367,13 @@ mod tests {
     #[test]
     fn worker_rejects_or_defers_execution_tasks_with_a_mismatched_cluster_term_or_parent() {
         use UnitDecision::{Refuse, Run, Wait};
-        type Change = fn(&mut Unit);
-        let rows: [(Change, UnitDecision); 10] = [
+        type WorkUnitEdit = fn(&mut Unit);
+        let rows: [(WorkUnitEdit, UnitDecision); 10] = [
             (|_| {}, Run),
             (|u| u.id.fence.cluster = B256::ZERO, Refuse(UnitRefusal::Cluster { expected: OURS })),
             (|u| u.id.fence.term = 4, Refuse(UnitRefusal::Term { known: 5 })),
             (|u| u.id.fence.leader = 2, Refuse(UnitRefusal::Leader { known: 1 })),
-            // Its leader was elected before this node has heard of it.
+            // Its leader was elected in a term that this node does not know yet.
             (|u| (u.id.fence.term, u.id.fence.leader) = (6, 2), Run),
             (|u| u.id.fence.height = 11, Wait),
             (|u| u.id.fence.height = 9, Refuse(UnitRefusal::Passed { height: 9 })),
@@ -392,7 +394,9 @@ mod tests {
     fn worker_rejects_a_legacy_trie_hashing_request_and_still_accepts_execution_tasks() {
         let hashing = unit(|u| {
             let work = SubtrieWork { partitions: PartitionSet::ALL, changes: Bytes::new() };
-            (u.work, u.id.fence.height, u.id.fence.epoch) = (UnitWork::Subtries(work), 11, 9);
+            u.work = UnitWork::Subtries(work);
+            u.id.fence.height = 11;
+            u.id.fence.epoch = 9;
         });
         let mut guard = UnitGuard::default();
         assert_eq!(guard.check(&hashing, &position()), UnitDecision::Refuse(UnitRefusal::Failed));
@@ -420,13 +424,13 @@ mod tests {
     #[test]
     fn worker_waits_for_the_parent_of_an_engine_payload_task_but_ignores_its_raft_term() {
         use UnitDecision::{Refuse, Run, Wait};
-        type Change = fn(&mut Fence);
-        let rows: [(Change, UnitDecision); 6] = [
+        type FenceEdit = fn(&mut Fence);
+        let rows: [(FenceEdit, UnitDecision); 6] = [
             (|_| {}, Run),
             (|f| f.cluster = B256::ZERO, Refuse(UnitRefusal::Cluster { expected: OURS })),
             (|f| (f.term, f.leader, f.epoch) = (0, 3, 0), Run),
             (|f| f.height = 11, Wait),
-            // Whether it is in the chain is looked up when it runs.
+            // The parent is looked up in the chain only when the work unit runs.
             (|f| f.height = 8, Run),
             (|f| f.parent = OURS, Run),
         ];
@@ -439,7 +443,7 @@ mod tests {
             });
             let mut guard = UnitGuard::default();
             assert_eq!(guard.check(&payload, &position()), expected, "row {row}");
-            // It says nothing about leaders.
+            // A payload's work unit does not change the known leadership.
             assert_eq!(guard.newest, Leadership::default());
         }
     }

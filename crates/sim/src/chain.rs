@@ -1,5 +1,5 @@
-//! Runs the `replica` crate on simulated storage. Steps are visible immediately and persisted
-//! later, so a crash loses the newest.
+//! Runs the `replica` crate on simulated storage. Each step of a log entry is visible immediately
+//! and persisted later, so a crash loses the newest steps.
 
 use crate::{
     mutants::{Mutant, MutatedView},
@@ -27,7 +27,7 @@ pub(crate) const POISON: [u8; 4] = [0xde, 0xad, 0xbe, 0xef];
 /// A failure that would stop a real node.
 pub(crate) type Failure = Box<dyn Error>;
 
-/// The parts of a member's chain that are fixed for a run.
+/// The configuration of a simulated member's chain, which is fixed for a run.
 #[derive(Clone, Debug)]
 pub(crate) struct ChainConfig {
     pub(crate) genesis: Arc<ClusterGenesis>,
@@ -42,26 +42,29 @@ pub(crate) enum Corruption {
     GasLimit,
 }
 
-/// The chain of a running member.
+/// The chain of a running simulated member: its blocks, state, pool and trie in memory, and its
+/// disk.
 #[derive(Debug)]
 pub(crate) struct Chain {
     pub(crate) config: ChainConfig,
     pub(crate) disk: Disk,
-    /// The writes that `ledger` has and `disk` lacks.
+    /// The writes that are applied in memory but not yet persisted to `disk`, oldest first.
     pub(crate) backlog: VecDeque<Write>,
     pub(crate) ledger: Ledger,
     settings: Arc<Settings>,
     /// The safe and finalized blocks of a followed chain. A crash loses them.
     pub(crate) finality: Finality,
-    /// The cell stands for the node's lock: a use that would deadlock there panics here.
+    /// The transaction pool. The cell simulates the real node's lock: a use that would deadlock
+    /// there panics here.
     pool: RefCell<Pool>,
     trie: StateTrie,
-    /// A block that this member has built, and whose root it therefore does not verify.
+    /// The hash of a block that this member has built, and whose state root it therefore does not
+    /// verify.
     pub(crate) own_block: Option<B256>,
 }
 
 impl Chain {
-    /// Opens the chain that a disk holds.
+    /// Opens the chain that is stored on `disk`, verifies its state root and restores its pool.
     pub(crate) fn open(config: ChainConfig, disk: Disk) -> Result<Self, Failure> {
         let records = disk.records.values().map(|bytes| PoolRecord::decode(bytes));
         let mut records: Vec<_> = records.collect::<Result<_, _>>()?;
@@ -91,12 +94,12 @@ impl Chain {
         self.backlog.len()
     }
 
-    /// Writes the oldest `count` steps of the backlog to the disk.
+    /// Persists the oldest `count` pending writes to the disk.
     pub(crate) fn persist(&mut self, count: usize) {
         self.backlog.drain(..count).for_each(|write| self.disk.write(&write));
     }
 
-    /// Applies an entry of Raft's own.
+    /// Applies a Raft entry without a payload, which only advances the applied position.
     pub(crate) fn apply_blank(&mut self, position: LogPosition) -> Result<(), Failure> {
         let step =
             AppliedStep::blank(AppliedPosition { position: Some(position), ..self.applied() });
@@ -179,13 +182,14 @@ impl Chain {
         Ok(())
     }
 
-    /// Selects the candidates of a block.
-    pub(crate) fn plan<'a>(&self, order: &'a BuildOrder) -> Result<BlockPlan<'a>, Failure> {
-        let mut plan = BlockPlan::new(&MutatedView::for_planning(self), order, Cut::WHOLE)?;
+    /// Selects the candidate transactions of a block, and drops those that would make the executor
+    /// panic.
+    pub(crate) fn plan<'a>(&self, request: &'a BuildOrder) -> Result<BlockPlan<'a>, Failure> {
+        let mut plan = BlockPlan::new(&MutatedView::for_planning(self), request, Cut::WHOLE)?;
         if self.config.mutant == Some(Mutant::StateOfTheHead) {
             plan.unapplied = &[];
         }
-        plan.select_batch(self, order, Cut::WHOLE)?;
+        plan.select_batch(self, request, Cut::WHOLE)?;
         plan.exclude(|tx| tx.input().starts_with(&POISON), Some(DropReason::Poison));
         Ok(plan)
     }
@@ -193,14 +197,14 @@ impl Chain {
     /// Builds a block with the serial executor.
     pub(crate) fn build(
         &self,
-        order: &BuildOrder,
+        request: &BuildOrder,
         corruption: Option<Corruption>,
     ) -> Result<Proposal, Failure> {
-        let plan = self.plan(order)?;
+        let plan = self.plan(request)?;
         let state = state_after(self.ledger.state.clone(), plan.unapplied);
         let BuildInput { spec, parent, attributes, candidates } = plan.input();
         let mut built = build_block(spec, &state, parent, attributes, candidates)?;
-        order.check_batch(&built)?;
+        request.check_batch(&built)?;
         built.diff = plan.complete_diff(self, built.diff, &state)?;
         let mut trie = self.trie.clone();
         plan.unapplied.iter().for_each(|block| trie.update(&block.diff));
@@ -244,7 +248,7 @@ impl ChainView for Chain {
     }
 
     fn block(&self, number: u64) -> Result<Option<Arc<SealedBlock>>, StateError> {
-        Ok(number.checked_sub(1).and_then(|at| self.ledger.blocks.get(at as usize)).cloned())
+        Ok(number.checked_sub(1).and_then(|index| self.ledger.blocks.get(index as usize)).cloned())
     }
 
     fn is_included(&self, hash: &B256) -> bool {

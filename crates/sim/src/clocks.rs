@@ -1,9 +1,9 @@
-//! The wall clocks of simulated machines, and the transport of their probes. The protocol's
-//! `ClockProbes` evaluates the responses, as in a node.
+//! The wall clocks of simulated machines, and the transport of their probes. [`ClockProbes`]
+//! evaluates the responses, as in a real node.
 
 use crate::{
+    EPOCH_MS,
     node::{Context, Effect, Node, NodeEvent, Packet},
-    producer::EPOCH_MS,
 };
 use blockraft_membership::{ClockCheck, ClockProbes, ClockSample, ClockVerdict};
 use blockraft_primitives::{NodeId, limits::PEER_ANSWER_WAIT_MS};
@@ -13,28 +13,28 @@ use std::{
     time::Duration,
 };
 
-/// Time between two periodic rounds.
+/// The interval between periodic rounds of clock probes.
 const INTERVAL_MS: u64 = 1000;
-/// Pause before a new leader asks again.
+/// The delay before a new leader repeats a round of clock probes that gave no verdict.
 const RETRY_MS: u64 = 50;
 
 /// A machine's clock, and the state of its member's probes. Clocks are offsets from the true time,
 /// in milliseconds.
 #[derive(Debug, Default)]
 pub(crate) struct Clock {
-    /// The wall clock.
+    /// The offset of the wall clock from the true time.
     pub(crate) wall_ms: i64,
-    /// The clock used for block timestamps: the wall clock when it was last judged right.
+    /// The offset used for block timestamps: that of the wall clock when it was last found correct.
     pub(crate) block_ms: i64,
-    /// How far the clock is ahead, if it was judged wrong.
+    /// How far the clock is ahead, if the probes have found it wrong.
     error_ms: Option<i64>,
     probes: ClockProbes<Duration>,
-    /// The rounds that wait for responses, by number.
+    /// The probe rounds that wait for responses, by number.
     rounds: BTreeMap<u64, Round>,
     round_count: u64,
 }
 
-/// One probe of each other voter.
+/// A round of clock probes, with one request to each other voter.
 #[derive(Debug)]
 struct Round {
     sent_at: Duration,
@@ -75,13 +75,14 @@ impl Node {
         self.voters().into_iter().filter(|voter| self.clock.probes.is_fit(*voter)).collect()
     }
 
-    /// Begins a periodic round, and schedules the next.
+    /// Starts a periodic round of clock probes, and schedules the next one.
     pub(crate) fn compare_again(&mut self, ctx: &mut Context<'_>) {
         self.compare(None, ctx);
         ctx.schedule(INTERVAL_MS..=INTERVAL_MS, NodeEvent::CompareClocks);
     }
 
-    /// Probes the other voters. A new leader's `term` waits for the verdict.
+    /// Requests the time of every other voter. A new leader passes its `term`, and builds no block
+    /// until the round has a verdict.
     pub(crate) fn compare(&mut self, term: Option<u64>, ctx: &mut Context<'_>) {
         let pending: BTreeSet<_> = self.voters().into_iter().filter(|id| *id != self.id).collect();
         self.clock.round_count += 1;
@@ -104,7 +105,9 @@ impl Node {
     pub(crate) fn on_clock(
         &mut self,
         from: NodeId,
-        (round, unix_ms, is_fit): (u64, u64, bool),
+        round: u64,
+        unix_ms: u64,
+        is_fit: bool,
         ctx: &mut Context<'_>,
     ) {
         let Some(Round { sent_at, pending, .. }) = self.clock.rounds.get_mut(&round) else {
@@ -118,10 +121,12 @@ impl Node {
         }
     }
 
-    /// Ends a round at its timeout.
+    /// Ends a probe round at its timeout, and discards the samples of the voters that have not
+    /// responded.
     pub(crate) fn on_probe_timeout(&mut self, round: u64, ctx: &mut Context<'_>) {
-        let silent = self.clock.rounds.get(&round).into_iter().flat_map(|round| &round.pending);
-        silent.for_each(|peer| self.clock.probes.forget(*peer));
+        let unresponsive =
+            self.clock.rounds.get(&round).into_iter().flat_map(|round| &round.pending);
+        unresponsive.for_each(|peer| self.clock.probes.forget(*peer));
         self.judge(round, ctx);
     }
 
@@ -134,7 +139,7 @@ impl Node {
         }
     }
 
-    /// Ends a round, and reports its verdict to the producer.
+    /// Ends a probe round, and reports its verdict on the local clock to the block producer.
     fn judge(&mut self, round: u64, ctx: &mut Context<'_>) {
         let Some(Round { sent_at, term, .. }) = self.clock.rounds.remove(&round) else { return };
         let verdict = self.clock.probes.judge(&self.clock.check(sent_at, ctx.now, &self.voters()));

@@ -1,5 +1,5 @@
-//! Holds verdicts with refusals back until a quorum has confirmed the leader's term, as Raft's read
-//! barrier does in the node.
+//! Delays admission verdicts that refuse a transaction until a quorum has confirmed the leader's
+//! term, as Raft's read barrier does in the node.
 
 use crate::{
     invariants::Fact,
@@ -12,10 +12,11 @@ use blockraft_replica::PendingVerdicts;
 use blockraft_txpool::{PoolError, Refusal};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How long verdicts wait for a quorum.
+/// How long admission verdicts wait for a quorum to confirm the leader's term.
 const TIMEOUT_MS: u64 = 200;
 
-/// The verdicts that wait, by an id that is never reused.
+/// The admission verdicts that wait for a confirmation of the leader's term, by an id that is never
+/// reused.
 #[derive(Debug, Default)]
 pub(crate) struct Confirmations {
     pub(crate) waiting: BTreeMap<u64, HeldVerdicts>,
@@ -32,7 +33,8 @@ pub(crate) struct HeldVerdicts {
 }
 
 impl Node {
-    /// Sends verdicts, after a confirmation if they need one.
+    /// Sends admission verdicts to their submitter. If they depend on this member still leading, a
+    /// quorum confirms its term first.
     pub(crate) fn send_verdicts(
         &mut self,
         submitter: Submitter,
@@ -59,11 +61,11 @@ impl Node {
         let members = self.raft.members().all().into_iter();
         ctx.out.extend(members.map(|to| Effect::Send { to, packet: Packet::AskTerm { id } }));
         ctx.schedule(TIMEOUT_MS..=TIMEOUT_MS, NodeEvent::ConfirmationTimeout { id });
-        self.on_term(self.id, (id, term), ctx);
+        self.on_term(self.id, id, term, ctx);
     }
 
     /// Handles a member's term, in response to the confirmation `id`.
-    pub(crate) fn on_term(&mut self, from: NodeId, (id, term): (u64, u64), ctx: &mut Context<'_>) {
+    pub(crate) fn on_term(&mut self, from: NodeId, id: u64, term: u64, ctx: &mut Context<'_>) {
         let waiting = &mut self.confirmations.waiting;
         let Some(held) = waiting.get_mut(&id).filter(|held| held.term == term) else { return };
         held.confirmed_by.insert(from);

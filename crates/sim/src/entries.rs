@@ -1,8 +1,8 @@
 //! Builds single log entries on a chain's head, without a producer.
 
 use crate::{
+    EPOCH_MS,
     chain::{Chain, Corruption, Failure},
-    producer::EPOCH_MS,
 };
 use alloy_consensus::{EMPTY_ROOT_HASH, Header, Sealed};
 use blockraft_primitives::{
@@ -22,7 +22,7 @@ impl Chain {
         corruption: Option<Corruption>,
     ) -> Result<LogEntry, Failure> {
         let head = self.head();
-        let order = BuildOrder {
+        let request = BuildOrder {
             parent: head.hash(),
             timestamp: head.timestamp + 1,
             now_ms: EPOCH_MS,
@@ -34,16 +34,16 @@ impl Chain {
             command_index: self.development().index,
             batch,
         };
-        let proposal = self.build(&order, corruption)?;
+        let proposal = self.build(&request, corruption)?;
         self.own_block = Some(proposal.block.header.hash());
         let mut block = proposal.content;
-        let Some(transactions) = order.batch else { return Ok(LogEntry::Block(block)) };
+        let Some(transactions) = request.batch else { return Ok(LogEntry::Block(block)) };
         block.transactions.clear();
         let entry = InstantBlockEntry { batch: AdmitBatch { transactions }, block: *block };
         Ok(LogEntry::InstantBlock(Box::new(entry)))
     }
 
-    /// Returns the entry of a test method.
+    /// Returns the log entry of a development command.
     pub(crate) fn command_entry(&self, command: DevelopmentCommand) -> LogEntry {
         LogEntry::Development(Box::new(self.development().entry(command, EPOCH_MS)))
     }

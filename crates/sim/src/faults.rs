@@ -1,14 +1,14 @@
-//! The faults of a run's first phase, drawn from the seed.
+//! The faults that a run injects in its first phase, chosen randomly from the seed.
 
 use crate::{network::Network, node::Node, rng::Rng};
 use blockraft_primitives::{NodeId, node_number};
 
-/// How far a wrong clock is from the true time.
+/// The offset of a wrong clock from the true time: one month.
 const MONTH_MS: i64 = 30 * 86_400_000;
-/// Largest error of a clock that counts as right.
+/// The largest offset from the true time at which a clock still counts as correct.
 pub(crate) const CLOCK_ERROR_MS_MAX: i64 = 20_000;
 
-/// One fault.
+/// A fault of a process, a disk, a clock or the network that the simulator injects.
 #[derive(Clone, Debug)]
 pub(crate) enum Fault {
     /// The processes of these nodes die, and start again later.
@@ -19,7 +19,7 @@ pub(crate) enum Fault {
     Partition { nodes: Vec<NodeId> },
     /// One direction between a node and all others is cut.
     OneWay { node: NodeId, outbound: bool },
-    /// Some packets are lost.
+    /// The network drops `permille` of every 1,000 packets.
     Loss { permille: u64 },
     /// All network faults end.
     Heal,
@@ -32,9 +32,10 @@ pub(crate) enum Fault {
 impl Fault {
     pub(crate) fn draw(rng: &mut Rng, nodes: &[Node]) -> Self {
         let leader = nodes.iter().find(|node| node.running && node.raft.is_leader());
-        let any = rng.below(nodes.len() as u64);
+        let random_node = rng.below(nodes.len() as u64);
         // Faults of the leader are the interesting ones.
-        let node = leader.filter(|_| rng.chance(600)).map_or(any, |leader| node_number(leader.id));
+        let node =
+            leader.filter(|_| rng.chance(600)).map_or(random_node, |leader| node_number(leader.id));
         match rng.below(100) {
             0..=9 => Self::Wipe { node, down_ms: rng.within(20..=1500) },
             10..=24 => Self::Crash { nodes: vec![node], down_ms: rng.within(20..=1500) },
@@ -43,10 +44,10 @@ impl Fault {
                 Self::Crash { nodes, down_ms: rng.within(20..=400) }
             }
             30..=41 => {
-                let mut cut: Vec<NodeId> = (0..nodes.len() as u64).collect();
-                rng.shuffle(&mut cut);
-                cut.truncate(1 + rng.index(nodes.len() - 1));
-                Self::Partition { nodes: cut }
+                let mut isolated: Vec<NodeId> = (0..nodes.len() as u64).collect();
+                rng.shuffle(&mut isolated);
+                isolated.truncate(1 + rng.index(nodes.len() - 1));
+                Self::Partition { nodes: isolated }
             }
             42..=59 => Self::OneWay { node, outbound: rng.chance(300) },
             60..=66 => Self::Loss { permille: rng.within(20..=300) },
@@ -65,18 +66,19 @@ impl Fault {
 }
 
 /// Applies a network fault; ignores others.
-pub(crate) fn cut(network: &mut Network, fault: &Fault, members: u64) {
-    let mut both = |a: NodeId, b: NodeId| {
+pub(crate) fn cut(network: &mut Network, fault: &Fault, machine_count: u64) {
+    let mut cut_both_directions = |a: NodeId, b: NodeId| {
         network.cut(a, b);
         network.cut(b, a);
     };
     match fault {
         Fault::Partition { nodes } => {
-            let others = (0..members).filter(|node| !nodes.contains(node));
-            others.for_each(|other| nodes.iter().for_each(|node| both(*node, other)));
+            let others = (0..machine_count).filter(|node| !nodes.contains(node));
+            others
+                .for_each(|other| nodes.iter().for_each(|node| cut_both_directions(*node, other)));
         }
         Fault::OneWay { node, outbound } => {
-            for other in (0..members).filter(|other| other != node) {
+            for other in (0..machine_count).filter(|other| other != node) {
                 let (from, to) = if *outbound { (*node, other) } else { (other, *node) };
                 network.cut(from, to);
             }

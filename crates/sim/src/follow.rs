@@ -2,8 +2,8 @@
 //! over.
 //!
 //! Members apply one log through the `replica` crate at their own speed, and crash between the
-//! steps of an entry. The log stands for Raft, and is more hostile: a deposed leader's entry may be
-//! appended at any later time, even after the take-over.
+//! steps of an entry. A plain list of entries replaces Raft, and gives weaker guarantees: a deposed
+//! leader's entry may be appended at any later time, even after the take-over.
 
 mod leader;
 mod reset;
@@ -29,15 +29,15 @@ use upstream::Upstream;
 const MEMBER_COUNT: usize = 3;
 /// The simulated time of one step, in milliseconds.
 const STEP_MS: u64 = 250;
-/// The number of steps with faults.
+/// The number of simulation steps in which faults are injected.
 const FAULT_STEP_COUNT: u64 = 150;
 /// The number of steps within which the cluster must reach the upstream's head after the faults.
 const SETTLE_STEP_COUNT: u64 = 100;
 
-/// Counts of events in a run.
+/// Event counts of one run of a cluster that follows an upstream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FollowSummary {
-    /// The height of the last foreign block.
+    /// The height of the last block that was imported from the upstream.
     pub blocks: u64,
     /// Reorganisations that members have applied.
     pub reorganisations: u64,
@@ -47,7 +47,8 @@ pub struct FollowSummary {
     pub late_entries: u64,
 }
 
-/// Runs one seed. The error describes the first violated invariant.
+/// Simulates, from one seed, a cluster that follows an upstream and then takes it over. The error
+/// describes the first violated invariant.
 pub fn run_following(seed: u64) -> Result<FollowSummary, String> {
     let run = || -> Result<_, Failure> {
         let mut cluster = Cluster::new(seed)?;
@@ -64,12 +65,12 @@ struct Cluster {
     upstream: Upstream,
     members: Vec<Chain>,
     log: Vec<Bytes>,
-    /// The head after each entry, as the first member to apply it had it.
+    /// The head hash after each log index, as recorded by the first member that applied the entry.
     heads: BTreeMap<u64, B256>,
     /// The leading member, once there is one.
     leader: Option<(usize, Leader)>,
     term: u64,
-    /// Entries of deposed leaders that are not in the log.
+    /// Entries of deposed leaders that are not in the log yet, and may be appended later.
     late: Vec<LogEntry>,
     summary: FollowSummary,
 }
@@ -97,15 +98,16 @@ impl Cluster {
         })
     }
 
-    /// Follows under faults, and then without, until the cluster has the upstream's head.
+    /// Follows the upstream, first with faults and then without, until the cluster has the
+    /// upstream's head.
     fn follow(&mut self) -> Result<(), Failure> {
         for _ in 0..FAULT_STEP_COUNT {
             self.disturb_upstream()?;
             self.disturb_cluster()?;
             self.step()?;
         }
-        // A shorter branch replaces a longer one only at the URL in use, so the upstream passes
-        // every earlier head.
+        // A shorter branch replaces a longer one only at the URL in use, so the upstream grows
+        // beyond all its earlier heads.
         (0..16).try_for_each(|_| self.upstream.grow(&mut self.rng))?;
         for url in 0..self.upstream.urls.len() {
             self.upstream.urls[url].is_down = false;
@@ -113,20 +115,21 @@ impl Cluster {
         }
         (0..SETTLE_STEP_COUNT).try_for_each(|_| self.step())?;
         (0..MEMBER_COUNT).try_for_each(|member| self.catch_up(member))?;
-        let ours = &self.members[0].ledger;
-        let theirs = &self.upstream.ledger;
-        if ours.head() != theirs.head() {
-            let ours = ours.head().number;
-            let theirs = theirs.head().number;
+        let local = &self.members[0].ledger;
+        let upstream = &self.upstream.ledger;
+        if local.head() != upstream.head() {
+            let local = local.head().number;
+            let upstream = upstream.head().number;
             return Err(
-                format!("the cluster stays at block {ours}, the upstream has {theirs}").into()
+                format!("the cluster stays at block {local}, the upstream has {upstream}").into()
             );
         }
-        self.summary.blocks = ours.head().number;
+        self.summary.blocks = local.head().number;
         Ok(())
     }
 
-    /// Takes over while a deposed leader's entry with the old chain's next block is on its way.
+    /// Takes the chain over while a deposed leader's entry with the upstream's next block is still
+    /// in flight.
     fn take_over(&mut self) -> Result<(), Failure> {
         let last = LocalChain::head(&self.members[0]);
         self.upstream.grow(&mut self.rng)?;
@@ -135,7 +138,7 @@ impl Cluster {
             Leader::new(&self.members[0], self.clock(), self.term, self.upstream.urls.len());
         let mut follow =
             |_| deposed.follow(&self.members[0], &self.upstream, self.now, &mut self.rng);
-        let foreign: Vec<LogEntry> = (0..20).filter_map(&mut follow).collect();
+        let upstream_entries: Vec<LogEntry> = (0..20).filter_map(&mut follow).collect();
         // The first entry names another block of the same height.
         for hash in [B256::ZERO, last.hash] {
             let change = SourceChange::TakeOver(ForeignBlock { number: last.number, hash });
@@ -147,7 +150,7 @@ impl Cluster {
                 return Err(format!("a take-over at {hash} has the wrong effect").into());
             }
         }
-        self.log.extend(foreign.iter().chain(&self.late).map(LogEntry::encode));
+        self.log.extend(upstream_entries.iter().chain(&self.late).map(LogEntry::encode));
         (0..10).try_for_each(|_| self.step())?;
         for member in 0..MEMBER_COUNT {
             self.catch_up(member)?;
@@ -186,7 +189,7 @@ impl Cluster {
             *chain = Chain::open(chain.config.clone(), chain.disk.clone())?;
             self.leader.take_if(|(leader, _)| *leader == member);
         }
-        // The leader is deposed while its entry is on its way.
+        // The leader is deposed while its entry is in flight.
         if self.rng.chance(50)
             && let Some((member, mut leader)) = self.leader.take()
         {
@@ -208,12 +211,15 @@ impl Cluster {
 
     fn step(&mut self) -> Result<(), Failure> {
         self.now = self.now.after(STEP_MS);
-        let other = self.rng.index(MEMBER_COUNT);
+        let random_member = self.rng.index(MEMBER_COUNT);
         let now = self.clock();
-        self.catch_up(other)?;
+        self.catch_up(random_member)?;
         let (member, mut leader) = self.leader.take().unwrap_or_else(|| {
             self.term += 1;
-            (other, Leader::new(&self.members[other], now, self.term, self.upstream.urls.len()))
+            (
+                random_member,
+                Leader::new(&self.members[random_member], now, self.term, self.upstream.urls.len()),
+            )
         });
         self.catch_up(member)?;
         let chain = &self.members[member];
@@ -231,7 +237,7 @@ impl Cluster {
     fn catch_up(&mut self, member: usize) -> Result<(), Failure> {
         let chain = &mut self.members[member];
         for index in chain.index() + 1..=self.log.len() as u64 {
-            let before = chain.ledger.blocks.clone();
+            let blocks_before = chain.ledger.blocks.clone();
             let finalized = chain.finalized();
             let final_hash = chain.hash_at(finalized);
             let position = LogPosition { term: 1, leader: 1, index };
@@ -255,7 +261,7 @@ impl Cluster {
             if chain.hash_at(finalized) != final_hash {
                 return Err(format!("entry {index} replaces finalized block {finalized}").into());
             }
-            if before.iter().rev().skip(1).any(|block| block.hash() == head.hash) {
+            if blocks_before.iter().rev().skip(1).any(|block| block.hash() == head.hash) {
                 return Err(format!("entry {index} moves the head back to an ancestor").into());
             }
         }

@@ -1,5 +1,5 @@
-//! Receives raw transactions from clients and carries them to the leader. The `replica` crate's
-//! `Forwarding` decides on retries.
+//! Receives raw transactions from clients and forwards them to the leader. The `replica` crate's
+//! [`Forwarding`] decides on retries.
 
 use crate::{
     node::{Context, Effect, Node, NodeEvent, Packet},
@@ -27,7 +27,7 @@ pub(crate) struct Answer {
 #[derive(Debug, Default)]
 pub(crate) struct Gateway {
     batches: BTreeMap<u64, Batch>,
-    /// The batch of each attempt.
+    /// The batch id of each pending forwarding attempt, by attempt id.
     attempts: BTreeMap<u64, u64>,
     next_batch: u64,
     /// The next attempt id. Ids are never reused, so that a response meant for an earlier process
@@ -36,7 +36,7 @@ pub(crate) struct Gateway {
 }
 
 impl Gateway {
-    /// The gateway of the next process on this machine.
+    /// Returns the empty gateway of the restarted process, which continues the attempt ids.
     pub(crate) fn restart(&self) -> Self {
         Self { next_attempt: self.next_attempt, ..Self::default() }
     }
@@ -51,17 +51,25 @@ struct Batch {
 
 impl Node {
     /// Handles raw transactions from a client.
-    pub(crate) fn on_raw_transactions(&mut self, raws: &[Bytes], ctx: &mut Context<'_>) {
+    pub(crate) fn on_raw_transactions(
+        &mut self,
+        raw_transactions: &[Bytes],
+        ctx: &mut Context<'_>,
+    ) {
         let mut rules = admission_rules(&self.chain);
         // The workload's signatures name their senders.
         rules.chain.any_sender = true;
         let mut transactions = Vec::new();
-        for raw in raws {
+        for raw in raw_transactions {
             match decode(raw, &rules) {
                 Ok(tx) if is_known(&self.chain, tx.tx_hash()) => {
                     let hash = *tx.tx_hash();
-                    let asked_at = ctx.now;
-                    ctx.out.push(Effect::Answer(Answer { hash, asked_at, result: Ok(()) }));
+                    let requested_at = ctx.now;
+                    ctx.out.push(Effect::Answer(Answer {
+                        hash,
+                        asked_at: requested_at,
+                        result: Ok(()),
+                    }));
                 }
                 Ok(tx) => transactions.push(tx),
                 Err(error) => ctx.observer.fail("workload", error.to_string()),
@@ -70,9 +78,11 @@ impl Node {
         if !transactions.is_empty() {
             let batch = self.gateway.next_batch;
             self.gateway.next_batch += 1;
-            let asked_at = ctx.now;
+            let requested_at = ctx.now;
             let forwarding = Forwarding::default();
-            self.gateway.batches.insert(batch, Batch { transactions, asked_at, forwarding });
+            self.gateway
+                .batches
+                .insert(batch, Batch { transactions, asked_at: requested_at, forwarding });
             self.offer(batch, ctx);
         }
         self.flush(ctx);
@@ -113,13 +123,15 @@ impl Node {
     pub(crate) fn finish(&mut self, attempt: u64, verdicts: Verdicts, ctx: &mut Context<'_>) {
         let Some(id) = self.gateway.attempts.remove(&attempt) else { return };
         let Some(mut batch) = self.gateway.batches.remove(&id) else { return };
-        let Batch { ref transactions, asked_at, ref mut forwarding } = batch;
-        let is_overdue = ctx.now >= asked_at + LEADER_WAIT_MS;
+        let Batch { ref transactions, asked_at: requested_at, ref mut forwarding } = batch;
+        let is_overdue = ctx.now >= requested_at + LEADER_WAIT_MS;
         match forwarding.on_response(&self.chain, transactions, verdicts, is_overdue) {
             Some(results) => {
                 let hashes = transactions.iter().map(|tx| *tx.tx_hash());
-                let answer = |(hash, result)| Effect::Answer(Answer { hash, asked_at, result });
-                ctx.out.extend(hashes.zip(results).map(answer));
+                let to_response = |(hash, result)| {
+                    Effect::Answer(Answer { hash, asked_at: requested_at, result })
+                };
+                ctx.out.extend(hashes.zip(results).map(to_response));
             }
             None => {
                 self.gateway.batches.insert(id, batch);

@@ -1,5 +1,5 @@
-//! The invariants of every run, with one file per property. Each observes the facts of a run in
-//! order and reports the first violation.
+//! The invariants of every run, with one file per property. Each receives the observations of a run
+//! in order and reports the first violation.
 
 use crate::chain::Chain;
 use alloy_primitives::B256;
@@ -37,12 +37,12 @@ pub(crate) enum Fact<'a> {
         term: u64,
         decided_at: u64,
     },
-    /// A client was told that its transaction is accepted.
+    /// A client was notified that its transaction is accepted.
     Acked {
         hash: B256,
         at: u64,
     },
-    /// A client was told that its transaction is refused.
+    /// A client was notified that its transaction is refused.
     Refused {
         hash: B256,
         /// When the refused request reached a gateway.
@@ -50,12 +50,12 @@ pub(crate) enum Fact<'a> {
         error: String,
     },
     /// A node's state machine reached this log index, by applying an entry, restarting or
-    /// installing a transfer.
+    /// installing a state transfer.
     At {
         node: NodeId,
         index: u64,
         pool: Fingerprint,
-        /// The log index of the last test method.
+        /// The log index of the last development command.
         epoch: u64,
         head: (u64, B256),
     },
@@ -67,7 +67,7 @@ pub(crate) enum Fact<'a> {
     BlockCorrupted {
         hash: B256,
     },
-    /// A committed block on the head was refused as invalid.
+    /// A committed block on the head was rejected as invalid.
     BlockRefused {
         hash: B256,
         rejection: &'a Rejection,
@@ -77,15 +77,15 @@ pub(crate) enum Fact<'a> {
     BlockApplied {
         block: &'a Arc<SealedBlock>,
         epoch: u64,
-        /// The true time.
+        /// The true time at which the block was applied.
         unix_ms: u64,
     },
-    /// A committed block was left out because it was built with earlier settings, or cut before a
+    /// A committed block was skipped because it was built with earlier settings, or cut before a
     /// revert. Its leader may build the same block again.
     BlockOutdated {
         hash: B256,
     },
-    /// A committed block was left out because it does not build on the head.
+    /// A committed block was skipped because it does not build on the head.
     BlockLeftOut {
         epoch: u64,
         number: u64,
@@ -94,20 +94,22 @@ pub(crate) enum Fact<'a> {
         /// Whether the block was logged in the term in which it was built.
         is_of_its_term: bool,
     },
-    /// A leader failed to build a block. `epoch` is the log index of the last test method.
+    /// A leader failed to build a block. `command_index` is the log index of the last development
+    /// command.
     BuildFailed {
         term: u64,
         epoch: u64,
         height: u64,
     },
-    /// The settings and the pool after a log entry, and the block that it brought.
+    /// The settings and the pool after a log entry, and the block that the entry appended, if any.
     Settings {
         index: u64,
         settings: &'a Settings,
         block: Option<&'a Arc<SealedBlock>>,
         pool: &'a Pool,
     },
-    /// A process, by node and incarnation, was asked to retain its log after `index`.
+    /// A process, identified by node and incarnation, received a request to retain its log after
+    /// `index`.
     Held {
         process: (NodeId, u64),
         member: NodeId,
@@ -120,7 +122,8 @@ pub(crate) enum Fact<'a> {
         index: u64,
         now: u64,
     },
-    /// The run is over: faults had stopped and every client had a final answer, or the time was up.
+    /// The run is over: faults had stopped and every client had a final response, or the time limit
+    /// was reached.
     End(&'a FinalState<'a>),
 }
 
@@ -129,21 +132,21 @@ pub(crate) enum Fact<'a> {
 pub(crate) struct FinalState<'a> {
     pub(crate) genesis: &'a ClusterGenesis,
     pub(crate) nodes: Vec<&'a Chain>,
-    /// Blocks that had been applied when the faults stopped.
+    /// The number of blocks that had been appended when the faults stopped.
     pub(crate) blocks_after_faults: u64,
     /// Number of transactions whose clients are still retrying.
     pub(crate) unanswered: usize,
-    /// Nonces that each sender has used up.
+    /// The nonce that each sender has once all its transactions are included.
     pub(crate) planned_nonces: Vec<(alloy_primitives::Address, u64)>,
 }
 
-/// A property of every run.
+/// A property that must hold in every simulated run.
 pub(crate) trait Invariant: std::fmt::Debug {
     fn name(&self) -> &'static str;
-    fn check(&mut self, fact: &Fact<'_>) -> Result<(), String>;
+    fn check(&mut self, observation: &Fact<'_>) -> Result<(), String>;
 }
 
-/// All invariants.
+/// All invariants of the chain simulator, which are checked in order.
 #[derive(Debug)]
 pub(crate) struct Invariants(Vec<Box<dyn Invariant>>);
 
@@ -166,10 +169,11 @@ impl Invariants {
         ])
     }
 
-    /// The name of the first invariant that the fact contradicts, and how.
-    pub(crate) fn check(&mut self, fact: &Fact<'_>) -> Result<(), (&'static str, String)> {
+    /// Checks an observation against every invariant. The error has the name of the first violated
+    /// one, and a description.
+    pub(crate) fn check(&mut self, observation: &Fact<'_>) -> Result<(), (&'static str, String)> {
         for invariant in &mut self.0 {
-            invariant.check(fact).map_err(|problem| (invariant.name(), problem))?;
+            invariant.check(observation).map_err(|problem| (invariant.name(), problem))?;
         }
         Ok(())
     }

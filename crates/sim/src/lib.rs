@@ -3,7 +3,8 @@
 //! **Public API**: [`run`] runs one seed and returns the outcome. Every member runs the product's
 //! `replica` crate, with the real pool, executor, trie and encodings. This crate supplies what
 //! surrounds it: Raft, disks, the network, clocks and clients. [`run_following`] runs a cluster
-//! that follows another chain, and [`run_recovery`] one that recovers from a mistake.
+//! that follows another chain, and [`run_recovery`] one that recovers from a fault outside Raft's
+//! model.
 //!
 //! A run has two phases, as in TigerBeetle's simulator: first faults are injected (crashes with an
 //! unsynced tail lost, restarts, disks lost, partitions in both or one direction, loss, duplication
@@ -50,16 +51,19 @@ pub use recovery::{
 };
 use world::World;
 
-/// The options of a run.
+/// The Unix time at which a simulated run starts, in milliseconds.
+const EPOCH_MS: u64 = 1_800_000_000_000;
+
+/// The options of one run of the chain simulator.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Options {
     /// The bug to plant.
     pub mutant: Option<Mutant>,
-    /// Keep every line of the trace, not only the last ones.
+    /// Whether to retain every line of the trace, instead of only the last ones.
     pub whole_trace: bool,
 }
 
-/// Counts of events in a run.
+/// Event counts of one run of the chain simulator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Summary {
     /// Height of the chain at the end.
@@ -68,57 +72,57 @@ pub struct Summary {
     pub transactions: usize,
     /// Number of blocks built on a parent that was not applied yet.
     pub pipelined: u64,
-    /// Blocks that a revert took out of the chain.
+    /// Number of blocks that reverts removed from the chain.
     pub unwound: u64,
     /// Number of blocks that were applied again after a revert, with the same hash.
     pub repeated: usize,
-    /// Transactions that were evicted from the pool.
+    /// Number of transactions that were evicted from the pool.
     pub evicted: usize,
-    /// Transactions that a change of an allowlist removed from the pool.
+    /// Number of transactions that a change of an allowlist removed from the pool.
     pub denied: usize,
-    /// Committed blocks that were refused as invalid.
+    /// Number of committed blocks that were rejected as invalid.
     pub refused: usize,
-    /// Blocks that were built from a batch before its admission.
+    /// Counts of instant blocks, which are built from a batch of transactions before its admission.
     pub instant: InstantCounts,
-    /// Outcomes of transactions that followers executed for a leader.
+    /// Number of transaction outcomes that followers computed for a leader.
     pub remote_outcomes: u64,
     /// The last Raft term.
     pub terms: u64,
-    /// Disks that were lost.
+    /// Number of disks that were erased.
     pub wipes: u64,
-    /// Clocks that were set wrong by a month.
+    /// Number of clocks that were set wrong by a month.
     pub wrong_clocks: u64,
-    /// Simulated milliseconds.
+    /// Simulated duration of the run, in milliseconds.
     pub virtual_ms: u64,
 }
 
 /// Counts of the builds of instant blocks, by their outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct InstantCounts {
-    /// The block joined the chain in one entry with its batch.
+    /// Instant blocks that were appended in one log entry with their batch.
     pub added: u64,
-    /// The block was rejected, and the batch in its entry was admitted.
+    /// Instant blocks that were rejected, while the batch in their entry was admitted to the pool.
     pub rejected: u64,
-    /// The block joined the chain in an entry of its own, because the build was overdue.
+    /// Instant blocks that were appended in a separate log entry, because their build was overdue.
     pub overdue: u64,
-    /// The batch formed no block.
+    /// Batches from which no instant block could be built.
     pub failed: u64,
 }
 
-/// The result of a seed.
+/// The result of one run of the chain simulator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outcome {
-    /// The first invariant that was violated, and how; `None` after a good run.
+    /// The name of the first violated invariant and a description, or `None` if all held.
     pub violation: Option<(&'static str, String)>,
     /// Hash of the whole trace: equal for equal runs.
     pub trace_hash: u64,
-    /// The trace, or its end.
+    /// The last lines of the trace, or all of them if the options request that.
     pub trace: Vec<String>,
-    /// Counts of events.
+    /// Counts of the run's blocks, transactions and faults.
     pub summary: Summary,
 }
 
-/// Runs the simulation for one seed.
+/// Runs the chain simulator for one seed.
 pub fn run(seed: u64, options: &Options) -> Outcome {
     let mut world = World::new(seed, options);
     world.run();

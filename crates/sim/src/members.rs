@@ -7,7 +7,7 @@ use blockraft_membership::{
 use blockraft_primitives::{NodeId, node_number};
 use std::collections::BTreeSet;
 
-/// The members as of one log entry.
+/// The voters and learners of a simulated cluster, as of one log entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Members {
     /// The voter sets: one normally, and two during joint consensus, when both need a quorum.
@@ -35,29 +35,32 @@ impl Members {
     }
 
     pub(crate) fn is_quorum(&self, is_in: impl Fn(NodeId) -> bool) -> bool {
-        let holds = |voters: &BTreeSet<NodeId>| {
+        let has_majority = |voters: &BTreeSet<NodeId>| {
             2 * voters.iter().filter(|id| is_in(**id)).count() > voters.len()
         };
-        !self.voters.is_empty() && self.voters.iter().all(holds)
+        !self.voters.is_empty() && self.voters.iter().all(has_majority)
     }
 
-    /// Returns the next membership. The node's policy replaces members, and an operator adds the
-    /// machines that are not members yet. `newcomers` are the responding nodes without a log.
+    /// Returns the next membership, if a change is due. The real node's policy replaces members,
+    /// and an operator adds the machines that are not members yet. `newcomers` are the responding
+    /// nodes without a log.
     pub(crate) fn next(
         &self,
         view: &MembershipView<'_>,
         mut newcomers: impl Iterator<Item = NodeId>,
     ) -> Option<Self> {
         let target = self.voters.last()?;
-        let ids_of =
+        let members_on_machine =
             |id| view.members.iter().filter(move |it| node_number(it.id) == node_number(id));
-        let by_operator = || {
-            let mut learners =
-                view.members.iter().filter(|it| !it.voter && ids_of(it.id).count() == 1);
+        let operator_promotion = || {
+            let mut learners = view
+                .members
+                .iter()
+                .filter(|it| !it.voter && members_on_machine(it.id).count() == 1);
             let id = learners.find(|learner| has_caught_up(view, learner))?.id;
             Some(DueChange::Return { id, instead_of: BTreeSet::new() })
         };
-        match due_change(view).or_else(by_operator) {
+        match due_change(view).or_else(operator_promotion) {
             Some(DueChange::Completion) => {
                 Some(Self { voters: vec![target.clone()], ..self.clone() })
             }
@@ -67,12 +70,14 @@ impl Members {
                 Some(Self { voters, learners: &self.learners - &promoted })
             }
             None => newcomers.find_map(|id| {
-                let found = Introduction { id, ..Introduction::default() };
-                let Verdict::TakeIn { instead_of } = classify(view, node_number(id), &found) else {
+                let introduction = Introduction { id, ..Introduction::default() };
+                let Verdict::TakeIn { instead_of } = classify(view, node_number(id), &introduction)
+                else {
                     return None;
                 };
                 let learners = &(&self.learners - &instead_of) | &BTreeSet::from([id]);
-                let is_wanted = ids_of(id).next().is_none() || ids_of(id).any(is_missing);
+                let is_wanted = members_on_machine(id).next().is_none()
+                    || members_on_machine(id).any(is_missing);
                 is_wanted.then(|| Self { learners, ..self.clone() })
             }),
         }

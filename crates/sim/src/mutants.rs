@@ -2,7 +2,7 @@
 //!
 //! The product's crates contain none of them. The simulator plants each from outside: it changes
 //! the inputs and actions of the producer ([`MutatedProducer`]), the chain that the `replica` crate
-//! reads ([`MutatedView`]), or the way in which it carries a decision out.
+//! reads ([`MutatedView`]), or the way in which it executes a decision.
 
 mod producer;
 mod view;
@@ -42,6 +42,6 @@ pub enum Mutant {
     DeniedStayPooled,
     /// A leader refuses transactions without confirming that it still leads.
     RefusalUnconfirmed,
-    /// A leader's job tracker waits for late units of work without a deadline.
+    /// A leader's job tracker waits for late work units without a deadline.
     LateUnitsAwaited,
 }

@@ -15,16 +15,17 @@ pub(crate) struct Network {
 
 impl Network {
     pub(crate) fn new(rng: &mut Rng) -> Self {
-        let slowest = [5, 20, 60][rng.index(3)];
+        let delay_ms_max = [5, 20, 60][rng.index(3)];
         Self {
-            delay_ms: 1..=slowest,
+            delay_ms: 1..=delay_ms_max,
             loss_permille: 0,
             duplicate_permille: 20,
             cut: BTreeSet::new(),
         }
     }
 
-    /// The delays of the copies that arrive.
+    /// Returns the delay of each copy of a packet that arrives: none if it is lost, and two if it
+    /// is duplicated.
     pub(crate) fn send(&self, from: NodeId, to: NodeId, rng: &mut Rng) -> Vec<u64> {
         if self.cut.contains(&(from, to)) || rng.chance(self.loss_permille) {
             return Vec::new();

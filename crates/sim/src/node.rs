@@ -2,6 +2,7 @@
 //! producer.
 
 use crate::{
+    EPOCH_MS,
     chain::{Chain, ChainConfig, Failure},
     clocks::Clock,
     confirmation::Confirmations,
@@ -10,7 +11,7 @@ use crate::{
     members::Members,
     mutants::MutatedProducer,
     observer::{AppliedEntry, Observer},
-    producer::{EPOCH_MS, Submitter},
+    producer::Submitter,
     raft::{Message, Output, Raft},
     rng::Rng,
     sharing::{PARENT_WAIT_MS, Sharing},
@@ -28,7 +29,7 @@ use std::{collections::BTreeMap, rc::Rc};
 /// Number of entries that may accumulate in the log before it is compacted.
 const LOG_SLACK: u64 = 25;
 
-/// An event within a node.
+/// A timer or an internal notification that a simulated node schedules for itself.
 #[derive(Debug)]
 pub(crate) enum NodeEvent {
     Tick,
@@ -51,7 +52,7 @@ pub(crate) enum NodeEvent {
         term: u64,
     },
     Job(JobEvent),
-    /// A unit of work checks again whether its parent is applied.
+    /// A work unit checks again whether its parent is applied.
     Unit {
         unit: Box<Unit>,
         until: u64,
@@ -86,12 +87,12 @@ pub(crate) enum Packet {
     Transfer(TransferMessage),
     Unit(Box<Unit>),
     UnitResult(Box<JobEvent>),
-    /// `Request::Submit`, encoded.
+    /// A batch of transactions that a gateway forwards to the leader, as an encoded peer request.
     Submit {
         attempt: u64,
         request: Bytes,
     },
-    /// A `Response`, encoded.
+    /// The leader's encoded response to a forwarded batch.
     Answer {
         attempt: u64,
         response: Bytes,
@@ -120,7 +121,8 @@ pub(crate) enum Effect {
     Answer(Answer),
 }
 
-/// The services of a node while it handles an event.
+/// The parts of the simulation that a node uses while it handles an event: the time, the random
+/// numbers, the observer, and the list of its effects.
 #[derive(Debug)]
 pub(crate) struct Context<'a> {
     pub(crate) now: u64,
@@ -149,7 +151,7 @@ pub(crate) struct Node {
     pub(crate) raft: Raft,
     pub(crate) chain: Chain,
     pub(crate) producer: MutatedProducer,
-    /// The time of the producer's timer.
+    /// The time at which the block producer's timer fires.
     pub(crate) wake_at: Option<Tick>,
     /// The term and the settings index at the last proposed change of settings.
     pub(crate) settings_proposed: Option<(u64, u64)>,
@@ -174,8 +176,8 @@ pub(crate) struct Node {
 impl Node {
     pub(crate) fn new(
         id: NodeId,
-        founded: Option<Members>,
-        log_kept: u64,
+        initial_members: Option<Members>,
+        retained_entry_count: u64,
         config: ChainConfig,
         distribution: Distribution,
     ) -> Result<Self, Failure> {
@@ -184,8 +186,8 @@ impl Node {
         let now = ClockReading { tick: Tick(0), unix_ms: EPOCH_MS };
         Ok(Self {
             id,
-            log_kept,
-            raft: Raft::new(id, founded),
+            log_kept: retained_entry_count,
+            raft: Raft::new(id, initial_members),
             producer: MutatedProducer::new(&chain, now, id),
             wake_at: None,
             settings_proposed: None,
@@ -230,10 +232,12 @@ impl Node {
         self.running = true;
         self.started_at = ctx.now;
         self.clock = Clock::new(self.clock.wall_ms);
-        (self.sync_due, self.apply_due) = (false, false);
+        self.sync_due = false;
+        self.apply_due = false;
         self.proposals.clear();
         self.confirmations.waiting.clear();
-        (self.barrier, self.wake_at) = (None, None);
+        self.barrier = None;
+        self.wake_at = None;
         let now = self.time(ctx.now);
         self.producer = MutatedProducer::new(&self.chain, now, self.id);
         self.step(Input::Applied, ctx);
@@ -286,7 +290,7 @@ impl Node {
             NodeEvent::Build { build, order } => self.build(build, &order, ctx),
             NodeEvent::Barrier { term } => self.begin_barrier(term, ctx),
             NodeEvent::Job(event) => self.on_job_event(event, ctx),
-            NodeEvent::Unit { unit, until } => self.on_unit(unit, until, ctx),
+            NodeEvent::Unit { unit, until: deadline } => self.on_unit(unit, deadline, ctx),
             NodeEvent::CompareClocks => self.compare_again(ctx),
             NodeEvent::JudgeClock { round } => self.on_probe_timeout(round, ctx),
             NodeEvent::Wake(at) => {
@@ -336,10 +340,10 @@ impl Node {
                 let packet = Packet::Term { id, term: self.raft.term() };
                 ctx.out.push(Effect::Send { to: from, packet });
             }
-            Packet::Term { id, term } => self.on_term(from, (id, term), ctx),
+            Packet::Term { id, term } => self.on_term(from, id, term, ctx),
             Packet::AskClock { round } => self.send_clock(from, round, ctx),
             Packet::Clock { round, unix_ms, is_fit } => {
-                self.on_clock(from, (round, unix_ms, is_fit), ctx);
+                self.on_clock(from, round, unix_ms, is_fit, ctx);
             }
         }
         self.flush(ctx);
@@ -366,7 +370,8 @@ impl Node {
         Ok(())
     }
 
-    /// Carries out Raft's outputs.
+    /// Performs the outputs of the simulated Raft, and schedules the application of committed
+    /// entries.
     pub(crate) fn flush(&mut self, ctx: &mut Context<'_>) {
         for output in std::mem::take(&mut self.raft.out) {
             match output {
@@ -392,8 +397,8 @@ impl Node {
                 }
             }
         }
-        let behind = self.raft.apply_limit() > self.chain.index();
-        if behind && !std::mem::replace(&mut self.apply_due, true) {
+        let is_behind = self.raft.apply_limit() > self.chain.index();
+        if is_behind && !std::mem::replace(&mut self.apply_due, true) {
             ctx.schedule(0..=4, NodeEvent::Apply);
         }
     }
@@ -422,7 +427,7 @@ impl Node {
         Ok(())
     }
 
-    /// Applies one entry. Raft's own entries are empty and have no result.
+    /// Applies one entry. Raft's internal entries are empty and have no result.
     fn apply_entry(
         &mut self,
         position: LogPosition,
@@ -453,7 +458,7 @@ impl Node {
     /// Appends an entry to the log, if this node leads. With an `id`, the outcome is reported to
     /// the producer.
     pub(crate) fn propose(&mut self, entry: Bytes, id: Option<ProposalId>, ctx: &mut Context<'_>) {
-        // A leader whose lease has run out refuses too.
+        // A leader whose lease has expired refuses too.
         let is_refused = !self.raft.is_leader() || ctx.faulty && ctx.rng.chance(5);
         let index = (!is_refused).then(|| self.raft.append(entry));
         let Some(id) = id else { return };
@@ -471,10 +476,15 @@ impl Node {
     /// Fails the proposals whose entries were overwritten, or are covered by a snapshot.
     fn fail_lost_proposals(&mut self, ctx: &mut Context<'_>) {
         let applied = self.chain.index();
-        let lost = |(index, (term, _)): &(&u64, &(u64, ProposalId))| {
-            **index <= applied || self.raft.entry(**index).is_none_or(|entry| entry.term != *term)
+        let is_lost = |index: u64, term: u64| {
+            index <= applied || self.raft.entry(index).is_none_or(|entry| entry.term != term)
         };
-        let lost: Vec<u64> = self.proposals.iter().filter(lost).map(|(index, _)| *index).collect();
+        let lost: Vec<u64> = self
+            .proposals
+            .iter()
+            .filter(|(index, (term, _))| is_lost(**index, *term))
+            .map(|(index, _)| *index)
+            .collect();
         for index in lost {
             if let Some((_, proposed)) = self.proposals.remove(&index) {
                 report_outcome(proposed, None, ctx);

@@ -1,10 +1,10 @@
-//! Derives facts from the entries that members apply, and checks them against the invariants.
+//! Derives observations from the entries that members apply, and checks them against the
+//! invariants.
 
 use crate::{
-    InstantCounts,
+    EPOCH_MS, InstantCounts,
     chain::Chain,
     invariants::{Fact, Fingerprint, Invariants},
-    producer::EPOCH_MS,
     trace::Trace,
 };
 use alloy_primitives::B256;
@@ -13,23 +13,24 @@ use blockraft_replica::{ChainEvent, ChainView, EntryResult, Origin, Rejection};
 use blockraft_txpool::Departure;
 use std::collections::BTreeSet;
 
-/// The record of a run.
+/// Checks the observations of a run against the invariants, and records its trace and its event
+/// counts.
 #[derive(Debug)]
 pub(crate) struct Observer {
     invariants: Invariants,
     pub(crate) trace: Trace,
     /// Number of blocks built on a parent that was not applied yet.
     pub(crate) pipelined: u64,
-    /// Outcomes of transactions that followers executed for a leader.
+    /// Number of transaction outcomes that followers computed for a leader.
     pub(crate) remote_outcomes: u64,
     /// The log indexes at which each block was applied.
     pub(crate) applied_at: BTreeSet<(B256, u64)>,
-    /// The hashes of the blocks that were built from a batch.
+    /// The hashes of the instant blocks that leaders have built.
     pub(crate) built_from_batch: BTreeSet<B256>,
     pub(crate) instant: InstantCounts,
     /// The highest log index that any member has applied.
     last_index: u64,
-    /// The log indexes of blocks that were refused as invalid.
+    /// The log indexes of blocks that were rejected as invalid.
     pub(crate) refused_at: BTreeSet<u64>,
     /// Transactions that were evicted from the pool.
     pub(crate) evicted: BTreeSet<B256>,
@@ -71,9 +72,9 @@ impl Observer {
         }
     }
 
-    pub(crate) fn observe(&mut self, fact: &Fact<'_>) {
+    pub(crate) fn observe(&mut self, observation: &Fact<'_>) {
         if self.violation.is_none() {
-            self.violation = self.invariants.check(fact).err();
+            self.violation = self.invariants.check(observation).err();
         }
     }
 
@@ -97,7 +98,7 @@ impl Observer {
     pub(crate) fn observe_entry(&mut self, now: u64, chain: &Chain, entry: AppliedEntry<'_>) {
         let AppliedEntry { node, bytes, pooled: mut known, result, events } = entry;
         let index = chain.index();
-        let epoch = chain.development().index;
+        let command_index = chain.development().index;
         self.trace.line(now, node, || format!("{index}: {result:?}"));
         if index > self.last_index {
             self.last_index = index;
@@ -118,7 +119,11 @@ impl Observer {
                         format!("{index}: block {number} {} with {count}", block.hash())
                     });
                     self.applied_at.insert((block.hash(), index));
-                    self.observe(&Fact::BlockApplied { block, epoch, unix_ms: EPOCH_MS + now });
+                    self.observe(&Fact::BlockApplied {
+                        block,
+                        epoch: command_index,
+                        unix_ms: EPOCH_MS + now,
+                    });
                     added = Some(block);
                 }
                 ChainEvent::Evicted(_) | ChainEvent::SettingsChanged(_) => {}
@@ -171,7 +176,7 @@ impl Observer {
         };
         let (index, term) = chain.ledger.position();
         let hash = header.hash_slow();
-        let is_of_its_term = Origin::of(header).is_some_and(|origin| origin.term == term);
+        let is_logged_in_build_term = Origin::of(header).is_some_and(|origin| origin.term == term);
         match rejection {
             Rejection::Stale => self.observe(&Fact::BlockOutdated { hash }),
             Rejection::NotOnHead => self.observe(&Fact::BlockLeftOut {
@@ -179,11 +184,15 @@ impl Observer {
                 number: header.number,
                 hash,
                 parent: header.parent_hash,
-                is_of_its_term,
+                is_of_its_term: is_logged_in_build_term,
             }),
             _ => {
                 self.refused_at.insert(index);
-                self.observe(&Fact::BlockRefused { hash, rejection, is_of_its_term });
+                self.observe(&Fact::BlockRefused {
+                    hash,
+                    rejection,
+                    is_of_its_term: is_logged_in_build_term,
+                });
             }
         }
     }

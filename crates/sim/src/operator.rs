@@ -1,5 +1,5 @@
-//! The entries that people cause: an operator's changes of settings, and a test suite's snapshots
-//! and reverts.
+//! Simulates an operator who changes settings and allowlists, and a test suite that takes snapshots
+//! and reverts to them.
 
 use crate::{
     node::{Context, Node},
@@ -55,12 +55,18 @@ impl Node {
         if lists.is_open() || !self.raft.is_leader() || self.producer.leading_term().is_none() {
             return;
         }
-        let all = Some(senders_without(0));
-        let (sender, deployer) = match ctx.faulty {
-            true if ctx.rng.chance(100) => (ctx.rng.below(4), ctx.rng.below(4)),
-            false if lists.senders != all || lists.deployers != all => (0, 0),
-            _ => return,
+        let all_senders = Some(senders_without(0));
+        let is_due = if ctx.faulty {
+            ctx.rng.chance(100)
+        } else {
+            lists.senders != all_senders || lists.deployers != all_senders
         };
+        if !is_due {
+            return;
+        }
+        // No sender has the number 0, so denying it allows all.
+        let sender = if ctx.faulty { ctx.rng.below(4) } else { 0 };
+        let deployer = if ctx.faulty { ctx.rng.below(4) } else { 0 };
         let request = SettingsChange {
             senders: Some(AllowlistChange::Replace(senders_without(sender))),
             deployers: Some(AllowlistChange::Replace(senders_without(deployer))),

@@ -1,7 +1,8 @@
-//! Runs a member's `Producer`: gives it the simulated time, and carries out its actions on the
+//! Runs a member's block producer: gives it the simulated time, and performs its actions on the
 //! simulated Raft and network.
 
 use crate::{
+    EPOCH_MS,
     chain::Corruption,
     invariants::Fact,
     node::{Context, Effect, Node, NodeEvent, Packet},
@@ -13,10 +14,7 @@ use blockraft_replica::{
 use blockraft_scheduler::{Request, Response};
 use blockraft_txpool::Refusal;
 
-/// The Unix time at which a run begins, in milliseconds.
-pub(crate) const EPOCH_MS: u64 = 1_800_000_000_000;
-
-/// The gateway that waits for a batch's verdicts.
+/// The gateway, local or on a peer, that waits for the admission verdicts of a batch.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Submitter {
     Own { attempt: u64 },
@@ -73,9 +71,9 @@ impl Node {
                 self.propose(bytes, id, ctx);
                 self.run_test_method(&entry, ctx);
             }
-            Action::Build(build, order) => {
-                ctx.observer.pipelined += u64::from(!order.unapplied.is_empty());
-                ctx.schedule(0..=15, NodeEvent::Build { build, order });
+            Action::Build(build, request) => {
+                ctx.observer.pipelined += u64::from(!request.unapplied.is_empty());
+                ctx.schedule(0..=15, NodeEvent::Build { build, order: request });
             }
             // The simulated trie holds only applied blocks.
             Action::Abandon(_) => {}
@@ -109,10 +107,12 @@ impl Node {
         }
     }
 
-    pub(crate) fn build(&mut self, build: BuildId, order: &BuildOrder, ctx: &mut Context<'_>) {
-        let corruption = self.draw_corruption(order, ctx);
-        let proposal = self.chain.build(order, corruption);
-        if let (Ok(proposal), Some(_)) = (&proposal, &order.batch) {
+    pub(crate) fn build(&mut self, build: BuildId, request: &BuildOrder, ctx: &mut Context<'_>) {
+        let corruption = self.draw_corruption(request, ctx);
+        let proposal = self.chain.build(request, corruption);
+        if request.batch.is_some()
+            && let Ok(proposal) = &proposal
+        {
             ctx.observer.built_from_batch.insert(proposal.block.header.hash());
         }
         match &proposal {
@@ -121,31 +121,35 @@ impl Node {
             }
             Ok(_) => {}
             // A batch that forms no block is admitted instead.
-            Err(_) if order.batch.is_some() => ctx.observer.instant.failed += 1,
+            Err(_) if request.batch.is_some() => ctx.observer.instant.failed += 1,
             Err(error) => {
                 ctx.observer.trace.line(ctx.now, self.id, || format!("build failed: {error}"));
-                let epoch = self.chain.development().index;
+                let command_index = self.chain.development().index;
                 let height = self.chain.head().number;
-                ctx.observer.observe(&Fact::BuildFailed { term: build.term, epoch, height });
+                ctx.observer.observe(&Fact::BuildFailed {
+                    term: build.term,
+                    epoch: command_index,
+                    height,
+                });
             }
         }
         let mut proposal = proposal.ok();
         if let Some(serial) = proposal.take_if(|_| corruption.is_none()) {
-            let Some(alone) = self.share(build, order, serial, ctx) else { return };
-            proposal = Some(alone);
+            let Some(local_proposal) = self.share(build, request, serial, ctx) else { return };
+            proposal = Some(local_proposal);
         }
         // The pool changes while a slow block is executed.
-        let longest_ms = if ctx.faulty && ctx.rng.chance(50) { 600 } else { 10 };
-        ctx.schedule(0..=longest_ms, NodeEvent::Producer(Input::Built(build, proposal)));
+        let delay_ms_max = if ctx.faulty && ctx.rng.chance(50) { 600 } else { 10 };
+        ctx.schedule(0..=delay_ms_max, NodeEvent::Producer(Input::Built(build, proposal)));
     }
 
     /// Occasionally returns a corruption of the next block that every member can detect.
-    fn draw_corruption(&self, order: &BuildOrder, ctx: &mut Context<'_>) -> Option<Corruption> {
+    fn draw_corruption(&self, request: &BuildOrder, ctx: &mut Context<'_>) -> Option<Corruption> {
         let settings = self.chain.settings();
         let checks_headers =
             settings.version() >= ClusterVersion::V2 && !settings.is_for_development();
         // Instant blocks are rarer, so they are corrupted more often.
-        let permille = if order.batch.is_some() { 120 } else { 70 };
+        let permille = if request.batch.is_some() { 120 } else { 70 };
         (ctx.faulty && ctx.rng.chance(permille)).then(|| {
             if checks_headers && ctx.rng.chance(500) {
                 Corruption::GasLimit

@@ -17,8 +17,8 @@ use std::{
     rc::Rc,
 };
 
-/// Entries in one append message: few, so that a node that catches up passes through old
-/// memberships.
+/// The maximum number of entries in one append message. It is small, so that a node that catches up
+/// passes through old memberships.
 const APPEND_ENTRY_COUNT_MAX: usize = 8;
 const HEARTBEAT_MS: u64 = 40;
 const ELECTION_MS: std::ops::RangeInclusive<u64> = 150..=300;
@@ -61,7 +61,7 @@ pub(crate) enum Message {
     },
     /// Transfers leadership to the receiver.
     TakeOver,
-    /// The sender has no log.
+    /// Announces a node that has no log, so that the leader can add it.
     Introduction,
 }
 
@@ -71,13 +71,13 @@ pub(crate) enum Output {
         to: NodeId,
         message: Message,
     },
-    /// The log has grown: sync it.
+    /// The log has new entries that must be synced to disk.
     Sync,
     /// Role, term or known leader changed.
     Role,
 }
 
-/// Machines of the largest cluster.
+/// The number of machines in the largest simulated cluster.
 pub(crate) const MACHINE_COUNT_MAX: u64 = 5;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,7 +90,7 @@ enum Role {
 #[derive(Clone, Debug)]
 pub(crate) struct Raft {
     id: NodeId,
-    /// Logs that this machine has lost; part of its next id.
+    /// The number of logs that this machine has lost, from which its next Raft id is derived.
     logs_lost: u64,
     // Durable.
     term: u64,
@@ -134,11 +134,11 @@ impl fmt::Display for Raft {
 }
 
 impl Raft {
-    /// Creates a member, whose log is empty unless it founds the cluster.
-    pub(crate) fn new(id: NodeId, founded: Option<Members>) -> Self {
-        let found =
+    /// Creates a member, whose log is empty unless it bootstraps the cluster.
+    pub(crate) fn new(id: NodeId, initial_members: Option<Members>) -> Self {
+        let bootstrap_entry =
             |members| Entry { term: 0, payload: Bytes::new(), members: Some(Rc::new(members)) };
-        let entries: VecDeque<Entry> = founded.map(found).into_iter().collect();
+        let entries: VecDeque<Entry> = initial_members.map(bootstrap_entry).into_iter().collect();
         let mut raft = Self {
             id,
             logs_lost: 0,
@@ -183,16 +183,17 @@ impl Raft {
         &self.members.1
     }
 
-    /// The members as of an entry.
+    /// Returns the membership that is in effect at a log index.
     pub(crate) fn members_at(&self, index: u64) -> Rc<Members> {
-        let upto = index.saturating_sub(self.base.0) as usize;
-        let newest = self.entries.iter().take(upto).rev().find_map(|entry| entry.members.clone());
+        let entry_count = index.saturating_sub(self.base.0) as usize;
+        let newest =
+            self.entries.iter().take(entry_count).rev().find_map(|entry| entry.members.clone());
         newest.unwrap_or_else(|| self.base_members.clone())
     }
 
     fn read_members(&mut self) {
         let newest = self.entries.iter().rposition(|entry| entry.members.is_some());
-        let index = newest.map_or(self.base.0, |place| self.base.0 + 1 + place as u64);
+        let index = newest.map_or(self.base.0, |offset| self.base.0 + 1 + offset as u64);
         self.members = (index, self.members_at(index));
     }
 
@@ -216,7 +217,8 @@ impl Raft {
         self.base.0
     }
 
-    /// The last entry that may be applied: committed, and durable here.
+    /// Returns the index of the last entry that may be applied: it is committed, and durable on
+    /// this member.
     pub(crate) fn apply_limit(&self) -> u64 {
         self.commit.min(self.synced)
     }
@@ -240,9 +242,9 @@ impl Raft {
 
     /// Simulates a crash, which truncates the unsynced tail of the log at a random index.
     pub(crate) fn crash(&mut self, rng: &mut Rng) {
-        let kept = rng.within(self.synced..=self.last_index());
-        self.entries.truncate((kept - self.base.0) as usize);
-        self.synced = kept;
+        let surviving_index = rng.within(self.synced..=self.last_index());
+        self.entries.truncate((surviving_index - self.base.0) as usize);
+        self.synced = surviving_index;
         self.read_members();
     }
 
@@ -261,7 +263,7 @@ impl Raft {
         self.reset_election(now, rng);
     }
 
-    /// Forgets entries up to `index`, which the stored state machine holds.
+    /// Purges the log up to `index`. The persisted state machine must have applied those entries.
     pub(crate) fn compact(&mut self, index: u64) {
         let Some(term) = self.term_at(index) else { return };
         self.base_members = self.members_at(index);
@@ -355,14 +357,15 @@ impl Raft {
     fn lead(&mut self, now: u64) {
         self.role = Role::Leader;
         self.leader = Some(self.id);
-        (self.next, self.matched) = Default::default();
+        self.next.clear();
+        self.matched.clear();
         self.heard_at = self.peers().map(|peer| (peer, now)).collect();
         self.heartbeat_at = now + HEARTBEAT_MS;
         self.append(self.first_entry.clone());
         self.out.push(Output::Role);
     }
 
-    /// Puts an entry into the log of a leader, and returns its index.
+    /// Appends an entry to the log of a leader, and returns its index.
     pub(crate) fn append(&mut self, payload: Bytes) -> u64 {
         self.log(payload, None)
     }
@@ -418,23 +421,25 @@ impl Raft {
                 self.matched.get(&id).copied().unwrap_or_default()
             }
         };
-        let on_quorum = |voters: &BTreeSet<NodeId>| {
+        let quorum_index_of = |voters: &BTreeSet<NodeId>| {
             let mut durable: Vec<u64> = voters.iter().map(|id| durable(*id)).collect();
             durable.sort_unstable();
             durable[(durable.len() - 1) / 2]
         };
-        let quorum = self.members().voters.iter().map(on_quorum).min().unwrap_or_default();
+        let quorum = self.members().voters.iter().map(quorum_index_of).min().unwrap_or_default();
         if quorum > self.commit && self.term_at(quorum) == Some(self.term) {
             self.commit = quorum;
         }
     }
 
-    /// Transfers leadership to the voter with the longest log among these.
+    /// Transfers leadership to the voter among `successors` that has the longest log.
     pub(crate) fn hand_over(&mut self, successors: &BTreeSet<NodeId>) {
-        let may = |peer| self.members().is_voter(peer) && successors.contains(&peer);
-        let voters = self.matched.iter().filter(|(peer, _)| may(**peer));
+        let is_eligible = |peer| self.members().is_voter(peer) && successors.contains(&peer);
+        let voters = self.matched.iter().filter(|(peer, _)| is_eligible(**peer));
         let best = voters.max_by_key(|(peer, index)| (**index, **peer));
-        if let (Role::Leader, Some((&peer, _))) = (self.role, best) {
+        if self.role == Role::Leader
+            && let Some((&peer, _)) = best
+        {
             self.send(peer, Message::TakeOver);
         }
     }
@@ -456,10 +461,10 @@ impl Raft {
         if term > self.term {
             self.follow(term, None);
         }
-        let current = term == self.term;
+        let is_current_term = term == self.term;
         match message {
             Message::Campaign { last_term, last_index } => {
-                let granted = current
+                let granted = is_current_term
                     && self.voted_for.is_none_or(|voted| voted == from)
                     && (last_term, last_index) >= (self.last_term(), self.last_index());
                 if granted {
@@ -469,7 +474,7 @@ impl Raft {
                 self.send(from, Message::Vote { granted });
             }
             Message::Vote { granted } => {
-                if current && granted && self.role == Role::Candidate {
+                if is_current_term && granted && self.role == Role::Candidate {
                     self.votes.insert(from);
                     if self.members().is_quorum(|id| self.votes.contains(&id)) {
                         self.lead(now);
@@ -477,28 +482,28 @@ impl Raft {
                 }
             }
             Message::Append { prev_index, prev_term, entries, commit } => {
-                if !current {
+                if !is_current_term {
                     // The response informs the sender of the newer term.
                     return self.send(from, Message::Appended { matches: false, index: 0 });
                 }
                 self.follow(term, Some(from));
                 self.reset_election(now, rng);
-                self.append_entries(from, (prev_index, prev_term), entries, commit);
+                self.append_entries(from, prev_index, prev_term, entries, commit);
             }
             Message::Appended { matches, index } => {
-                if current && self.role == Role::Leader {
+                if is_current_term && self.role == Role::Leader {
                     self.on_append_reply(from, matches, index);
                 }
             }
             Message::Introduction => {}
             Message::Offer { .. } => {
-                if current {
+                if is_current_term {
                     self.follow(term, Some(from));
                     self.reset_election(now, rng);
                 }
             }
             Message::TakeOver => {
-                if current && self.role == Role::Follower {
+                if is_current_term && self.role == Role::Follower {
                     self.campaign(now, rng);
                 }
             }
@@ -508,7 +513,8 @@ impl Raft {
     fn append_entries(
         &mut self,
         leader: NodeId,
-        (prev_index, prev_term): (u64, u64),
+        prev_index: u64,
+        prev_term: u64,
         entries: Vec<Entry>,
         commit: u64,
     ) {
@@ -559,7 +565,8 @@ impl Raft {
 
     /// Updates the log after the state machine was replaced by a snapshot at `(index, term)` with
     /// these members.
-    pub(crate) fn on_snapshot(&mut self, (index, term): (u64, u64), members: Rc<Members>) {
+    pub(crate) fn on_snapshot(&mut self, position: (u64, u64), members: Rc<Members>) {
+        let (index, term) = position;
         if self.term_at(index) == Some(term) {
             self.compact(index);
         } else {
@@ -581,7 +588,9 @@ impl Raft {
     pub(crate) fn mark_applied(&mut self, index: u64) {
         self.commit = self.commit.max(index);
         self.verified = self.verified.max(index);
-        if let (Role::Follower, Some(leader)) = (self.role, self.leader) {
+        if self.role == Role::Follower
+            && let Some(leader) = self.leader
+        {
             self.acknowledge(leader);
         }
     }

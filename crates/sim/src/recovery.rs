@@ -1,13 +1,16 @@
-//! A cluster that is founded, and then recovers from one [`Mistake`] among crashes and partitions.
+//! Simulates a cluster that bootstraps, and then recovers from one [`Mistake`] among crashes and
+//! partitions.
 //!
-//! Members run the `membership` crate on the simulated Raft and on the `replica` crate. A mistake
-//! may lose acknowledged transactions, so these runs have invariants of their own
+//! Members run the `membership` crate on the simulated Raft and on the `replica` crate. Such a
+//! fault may lose acknowledged transactions, so these runs have invariants of their own
 //! (`invariants.rs`).
 
 mod clients;
 mod disputes;
+mod environment;
 mod invariants;
 mod machine;
+mod messages;
 mod mistakes;
 mod mutants;
 mod preservation;
@@ -16,7 +19,10 @@ mod world;
 
 pub use mutants::RecoveryMutant;
 
-/// An event that Raft's guarantees do not cover.
+use environment::Environment;
+use world::World;
+
+/// A fault that Raft's guarantees do not cover, such as a lost or rolled-back disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Mistake {
     /// A member loses its disk.
@@ -32,33 +38,36 @@ pub enum Mistake {
 /// A way to preserve discarded state. A run can omit one, to show that the invariants notice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Safeguard {
-    /// The evidence of entries that Raft truncates.
+    /// Log entries that Raft truncates are saved as evidence.
     TruncatedTail,
-    /// The evidence of entries that a state transfer purges.
+    /// Log entries that a state transfer purges are saved as evidence.
     PurgedTail,
     /// The retirement of a database that a state transfer does not continue. Without it only the
     /// blocks are saved, and those cannot be imported if their branch has changed a setting.
     Retirement,
 }
 
-/// Counts of events in a run.
+/// Event counts of one run of the cluster recovery simulator.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RecoverySummary {
-    /// The mistake that was made.
+    /// The fault outside Raft's model that was injected, if any.
     pub mistake: Option<Mistake>,
-    /// Chains that an inquiry condemned.
+    /// Number of chains that members abandoned after an inquiry found that they diverge from the
+    /// cluster's.
     pub condemned: u64,
-    /// Unused chains that a sole member yielded.
+    /// Number of single-member clusters that gave up a chain without client activity, to join the
+    /// other cluster.
     pub yielded: u64,
-    /// Used chains that a sole member kept.
+    /// Number of single-member clusters that retained their chain despite another cluster, because
+    /// clients had used it.
     pub kept: u64,
-    /// Starts and transfers that found a half-applied entry.
+    /// Number of restarts and state transfers that found a half-applied log entry.
     pub half_applied: u64,
-    /// Installed state transfers.
+    /// Number of state transfers that were installed.
     pub transfers: u64,
     /// State transfers whose donor had pruned the member's head.
     pub pruned_heads: u64,
-    /// Rollbacks of the disk of a leader.
+    /// Number of times that a leader's disk was rolled back to an older image.
     pub rolled_back_leaders: u64,
     /// Whether members have applied the entries of two leaders of one term.
     pub has_reused_term: bool,
@@ -82,32 +91,32 @@ pub struct RecoverySummary {
     pub is_undecidable: bool,
 }
 
-/// The result of a seed.
+/// The result of one run of the cluster recovery simulator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecoveryOutcome {
-    /// The invariant that was violated, and how.
+    /// The name of the violated invariant and a description, or `None` if all held.
     pub violation: Option<(&'static str, String)>,
-    /// The trace.
+    /// All lines of the run's trace.
     pub trace: Vec<String>,
-    /// Counts of events.
+    /// Counts of the run's faults, decisions and state transfers.
     pub summary: RecoverySummary,
 }
 
-/// Runs one seed, optionally with a planted bug.
+/// Runs the cluster recovery simulator for one seed, optionally with a planted bug.
 pub fn run_recovery(seed: u64, mutant: Option<RecoveryMutant>) -> RecoveryOutcome {
-    run(world::World::new(seed, mutant))
+    run(World::new(seed, mutant))
 }
 
-/// Runs one seed without a safeguard.
+/// Runs the cluster recovery simulator for one seed, with one safeguard against data loss disabled.
 pub fn run_recovery_without(seed: u64, safeguard: Safeguard) -> RecoveryOutcome {
-    let mut world = world::World::new(seed, None);
+    let mut world = World::new(seed, None);
     world.env.omitted = Some(safeguard);
     run(world)
 }
 
-fn run(mut world: world::World) -> RecoveryOutcome {
+fn run(mut world: World) -> RecoveryOutcome {
     let violation = world.run().and_then(|()| world.check_preservation()).err();
     world.trace_machines();
-    let world::Environment { trace, summary, .. } = world.env;
+    let Environment { trace, summary, .. } = world.env;
     RecoveryOutcome { violation, trace: trace.lines.into(), summary }
 }

@@ -2,7 +2,8 @@
 
 use std::ops::RangeInclusive;
 
-/// SplitMix64: small, and the same numbers on every platform and with every version of every crate.
+/// A SplitMix64 random number generator. It is small, and gives the same numbers on every platform
+/// and with every version of every crate.
 #[derive(Clone, Debug)]
 pub(crate) struct Rng(u64);
 

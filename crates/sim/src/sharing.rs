@@ -1,8 +1,8 @@
-//! Distributed execution: runs a leader's `JobTracker` and the other members' `UnitGuard` on the
-//! simulated network.
+//! Distributed execution: runs a leader's [`JobTracker`] and the other members' [`UnitGuard`] on
+//! the simulated network.
 //!
-//! When a job closes, the block is built from the outcomes that were kept, and must equal the block
-//! of the serial executor.
+//! When a job closes, the block is built from the outcomes that were stored, and must equal the
+//! block of the serial executor.
 
 use crate::{
     Mutant,
@@ -27,10 +27,10 @@ use blockraft_scheduler::{
 };
 use std::{collections::BTreeMap, sync::Arc};
 
-/// How long a unit waits for its parent.
+/// How long a work unit waits for its parent block to be applied.
 pub(crate) const PARENT_WAIT_MS: u64 = 200;
 
-/// A node's part in distributed execution.
+/// A simulated node's state in distributed execution, both as a leader and as an executor.
 #[derive(Debug)]
 pub(crate) struct Sharing {
     pub(crate) distribution: Distribution,
@@ -40,7 +40,7 @@ pub(crate) struct Sharing {
     wake_at: Option<Micros>,
 }
 
-/// A block that members are executing.
+/// A block whose transactions several members are executing.
 #[derive(Debug)]
 struct Job {
     id: JobId,
@@ -52,7 +52,7 @@ struct Job {
     outcomes: BTreeMap<u32, Vec<(usize, Outcome)>>,
 }
 
-/// Everything that execution reads.
+/// The settings, the state and the transactions from which a block is executed.
 #[derive(Debug)]
 struct Inputs {
     settings: Arc<Settings>,
@@ -84,24 +84,25 @@ impl Inputs {
 }
 
 impl Node {
-    /// Offers a block to the tracker. Returns the proposal if this node runs the block alone.
+    /// Offers a block to the job tracker for distributed execution. Returns the proposal if the
+    /// block is executed only locally.
     pub(crate) fn share(
         &mut self,
         build: BuildId,
-        order: &BuildOrder,
+        request: &BuildOrder,
         serial: Proposal,
         ctx: &mut Context<'_>,
     ) -> Option<Proposal> {
-        if self.sharing.distribution == Distribution::Off || order.batch.is_some() {
+        if self.sharing.distribution == Distribution::Off || request.batch.is_some() {
             return Some(serial);
         }
-        let plan = self.chain.plan(order).expect("the block was just built");
+        let plan = self.chain.plan(request).expect("the block was just built");
         if plan.has_overrides() {
             return Some(serial);
         }
         let BuildInput { parent, attributes, candidates, .. } = plan.input();
         let source = BlockSource::Pool(PoolBlock {
-            term: order.origin.term,
+            term: request.origin.term,
             timestamp: attributes.timestamp,
             fee_recipient: attributes.fee_recipient,
             gas_limit: attributes.gas_limit,
@@ -125,19 +126,19 @@ impl Node {
         };
         self.close_job(ctx);
         let commands = self.sharing.tracker.begin(Micros(1000 * ctx.now), work);
-        let mut alone = None;
+        let mut local_proposal = None;
         match commands.iter().find(|command| matches!(command, JobCommand::RunOwn { .. })) {
             Some(&JobCommand::RunOwn { job: id, .. }) => {
                 self.sharing.job =
                     Some(Job { id, build, inputs, serial, outcomes: BTreeMap::new() });
             }
-            _ => alone = Some(serial),
+            _ => local_proposal = Some(serial),
         }
         commands.into_iter().for_each(|command| self.carry_out_job(command, ctx));
-        alone
+        local_proposal
     }
 
-    /// Reports the role, the voters and the head to the tracker.
+    /// Reports the role, the voters and the head to the job tracker.
     pub(crate) fn update_tracker(&mut self, ctx: &mut Context<'_>) {
         if self.sharing.distribution != Distribution::Off {
             let members = self.raft.members();
@@ -168,30 +169,36 @@ impl Node {
         match (command, &mut self.sharing.job) {
             (JobCommand::Send { to, unit }, _) => {
                 // Sometimes the connection breaks. Otherwise only the tracker's deadlines notice a
-                // lost unit.
+                // lost work unit.
                 if ctx.faulty && ctx.rng.chance(300) {
                     ctx.schedule(20..=300, NodeEvent::Job(JobEvent::Lost { to, unit: unit.id }));
                 }
                 ctx.out.push(Effect::Send { to, packet: Packet::Unit(Box::new(unit)) });
             }
-            (JobCommand::RunOwn { job, share, part }, Some(open)) if open.id == job => {
-                open.outcomes.insert(share, open.inputs.execute(open.id, &part));
+            (JobCommand::RunOwn { job, share, part }, Some(open_job)) if open_job.id == job => {
+                open_job.outcomes.insert(share, open_job.inputs.execute(open_job.id, &part));
                 ctx.schedule(0..=3, NodeEvent::Job(JobEvent::OwnDone { job, share, took_us: 500 }));
             }
-            (JobCommand::Keep { job, share, part, result }, Some(open)) if open.id == job => {
+            (JobCommand::Keep { job, share, part, result }, Some(open_job))
+                if open_job.id == job =>
+            {
                 let outcomes = decode_outcomes(&result).expect("a member has encoded them");
                 ctx.observer.remote_outcomes += outcomes.len() as u64;
-                open.outcomes
-                    .insert(share, outcomes.into_iter().map(|(at, it)| (part[at], it)).collect());
+                open_job.outcomes.insert(
+                    share,
+                    outcomes.into_iter().map(|(offset, outcome)| (part[offset], outcome)).collect(),
+                );
             }
             (JobCommand::Wake { at }, _) => {
                 self.sharing.wake_at = Some(at);
                 let delay = at.0.div_ceil(1000).saturating_sub(ctx.now);
                 ctx.schedule(delay..=delay, NodeEvent::Job(JobEvent::Timer));
             }
-            (JobCommand::Close { job }, Some(open)) if open.id == job => self.close_job(ctx),
+            (JobCommand::Close { job }, Some(open_job)) if open_job.id == job => {
+                self.close_job(ctx)
+            }
             (JobCommand::Close { .. } | JobCommand::RunAlone { .. }, _) => {}
-            // No simulated member computes wrongly, so answers never differ.
+            // No simulated member computes wrongly, so results never differ.
             (command, _) => {
                 ctx.observer.fail("distributed_equals_serial", format!("unexpected {command:?}"))
             }
@@ -230,8 +237,8 @@ impl Node {
         }
     }
 
-    /// Runs another member's unit, or waits for its parent until `until`.
-    pub(crate) fn on_unit(&mut self, unit: Box<Unit>, until: u64, ctx: &mut Context<'_>) {
+    /// Executes another member's work unit, or waits for its parent block until `deadline`.
+    pub(crate) fn on_unit(&mut self, unit: Box<Unit>, deadline: u64, ctx: &mut Context<'_>) {
         let head = self.chain.ledger.head();
         let position = ExecutorPosition {
             cluster: B256::ZERO,
@@ -243,8 +250,8 @@ impl Node {
         };
         let result = match self.sharing.guard.check(&unit, &position) {
             UnitDecision::Run => run_unit(&self.chain, &unit),
-            UnitDecision::Wait if ctx.now < until => {
-                return ctx.schedule(5..=15, NodeEvent::Unit { unit, until });
+            UnitDecision::Wait if ctx.now < deadline => {
+                return ctx.schedule(5..=15, NodeEvent::Unit { unit, until: deadline });
             }
             UnitDecision::Wait => Err(position.lag_refusal()),
             UnitDecision::Refuse(refusal) => Err(refusal),
@@ -267,7 +274,7 @@ impl Node {
     }
 }
 
-/// Executes a unit on the head, and returns the encoded outcomes.
+/// Executes a work unit on the head, and returns the encoded outcomes.
 fn run_unit(chain: &Chain, unit: &Unit) -> Result<Vec<u8>, UnitRefusal> {
     let UnitWork::Pool(work) = &unit.work else { return Err(UnitRefusal::Failed) };
     let find = |&id| chain.pool().by_id(id).cloned().ok_or(UnitRefusal::Transaction { id });

@@ -18,14 +18,15 @@ pub(crate) struct Write {
     pub(crate) step: AppliedStep,
 }
 
-/// A change that a member's point does not show, with a hash of its content.
+/// An applied change that the chain's head does not reflect: an admission to the pool or a change
+/// of the settings, identified by a hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Effect {
     Admission(B256),
     Settings(B256),
 }
 
-/// The blocks and the state, as of one step.
+/// The blocks, the state and the settings of a simulated chain, as of one applied step.
 #[derive(Clone, Debug)]
 pub(crate) struct Ledger {
     genesis: Sealed<Header>,
@@ -41,7 +42,7 @@ pub(crate) struct Ledger {
     pub(crate) development: Arc<Development>,
     /// The number of blocks ever appended, including those that were unwound.
     pub(crate) appended_count: u64,
-    /// The point after each entry, from the first one on.
+    /// The head after each log entry, from the first one on.
     pub(crate) points: Vec<ChainPoint>,
     /// Every admission and every change of the settings, in order.
     pub(crate) effects: Vec<Effect>,
@@ -74,7 +75,7 @@ impl Ledger {
         self.applied.position.map_or((0, 0), |position| (position.index, position.term))
     }
 
-    /// Returns the current point, which may lie within an entry.
+    /// Returns the applied log index and the head, which may belong to a half-applied entry.
     pub(crate) fn point(&self) -> ChainPoint {
         let (index, term) = self.position();
         let head = self.head();
@@ -96,13 +97,14 @@ impl Ledger {
             && (0..=last_term).all(|term| id(self, term) == id(earlier, term))
     }
 
-    /// Returns the effects from the first one on that `other` lacks.
+    /// Returns the admissions and settings changes after the longest prefix that `other` shares.
     pub(crate) fn effects_missing_in(&self, other: &Self) -> &[Effect] {
         let pairs = self.effects.iter().zip(&other.effects);
-        &self.effects[pairs.take_while(|(own, other)| own == other).count()..]
+        &self.effects[pairs.take_while(|(local, other)| local == other).count()..]
     }
 
-    /// Returns the state after a block. An earlier one is replayed from the genesis.
+    /// Returns the state after a block. The state below the head is rebuilt from the genesis and
+    /// the diffs.
     pub(crate) fn state_at(&self, number: u64) -> Arc<MemoryState> {
         if number == self.head().number {
             return self.state.clone();
@@ -115,7 +117,8 @@ impl Ledger {
         Arc::new(state)
     }
 
-    pub(crate) fn write(&mut self, Write { unwind_to, step }: &Write) {
+    pub(crate) fn write(&mut self, write: &Write) {
+        let Write { unwind_to, step } = write;
         if let Some(to) = *unwind_to {
             self.state = self.state_at(to);
             self.blocks.truncate(to as usize);

@@ -3,7 +3,9 @@
 use blockraft_primitives::node_number;
 use std::fmt::Write;
 
-/// Lines kept of a run unless the whole trace was asked for.
+/// The node number that marks trace lines of the simulator itself. No machine has it.
+pub(crate) const SIMULATOR_TRACE_ID: u64 = 9;
+/// The number of most recent lines that are retained, unless the whole trace was requested.
 const TAIL_LEN: usize = 40;
 
 #[derive(Debug)]

@@ -12,12 +12,12 @@ use crate::{
 use blockraft_primitives::NodeId;
 use std::{collections::BTreeMap, rc::Rc};
 
-/// How long a hold lasts.
+/// How long a member retains its log after a request to hold it for a state transfer.
 const HOLD_MS: u64 = 800;
-/// How long a donor may take to respond.
+/// How long a member waits for a donor's state before it requests it again.
 const PULL_TIMEOUT_MS: u64 = 100;
 
-/// A message of a transfer, beside the leader's offer.
+/// A message of a state transfer. The leader's offer, which starts the transfer, is a Raft message.
 #[derive(Clone, Debug)]
 pub(crate) enum TransferMessage {
     Pull,
@@ -25,11 +25,11 @@ pub(crate) enum TransferMessage {
         stored: Rc<Disk>,
         members: Rc<Members>,
     },
-    /// Asks the receiver to retain the log after this index.
+    /// Requests that the receiver retain the log after this index.
     Hold(u64),
 }
 
-/// A node's part in transfers.
+/// A simulated node's download of another member's state, and the log holds that it has granted.
 #[derive(Debug, Default)]
 pub(crate) struct Transfer {
     /// The download in progress, which survives a crash.
@@ -67,8 +67,10 @@ impl Node {
         self.transfer.download.take_if(|download| download.stored.ledger.position().0 < index);
         let is_ready =
             |it: &mut Download| it.ready_at <= now && it.stored.ledger.position().1 <= term;
-        if let Some(Download { stored, members, .. }) = self.transfer.download.take_if(is_ready) {
-            return self.install(&stored, members, ctx);
+        if let Some(Download { stored: disk, members, .. }) =
+            self.transfer.download.take_if(is_ready)
+        {
+            return self.install(&disk, members, ctx);
         }
         if self.transfer.download.is_none() && self.transfer.pull_at <= now {
             self.transfer.pull_at = now + PULL_TIMEOUT_MS;
@@ -87,31 +89,38 @@ impl Node {
     ) {
         match message {
             TransferMessage::Pull => {
-                let stored = Rc::new(self.chain.disk.clone());
-                let members = self.raft.members_at(stored.ledger.position().0);
-                let packet = Packet::Transfer(TransferMessage::State { stored, members });
+                let disk = Rc::new(self.chain.disk.clone());
+                let members = self.raft.members_at(disk.ledger.position().0);
+                let packet = Packet::Transfer(TransferMessage::State { stored: disk, members });
                 ctx.out.push(Effect::Send { to: from, packet });
             }
-            TransferMessage::State { stored, members } if self.transfer.download.is_none() => {
-                let longest = [0, 100, 1500][ctx.rng.index(3)];
-                let ready_at = ctx.now + ctx.rng.within(0..=longest);
-                self.transfer.download = Some(Download { stored, members, ready_at });
+            TransferMessage::State { stored: disk, members }
+                if self.transfer.download.is_none() =>
+            {
+                let duration_ms_max = [0, 100, 1500][ctx.rng.index(3)];
+                let ready_at = ctx.now + ctx.rng.within(0..=duration_ms_max);
+                self.transfer.download = Some(Download { stored: disk, members, ready_at });
                 self.renew_hold(ctx);
             }
             TransferMessage::Hold(index) if index >= self.raft.base_index() => {
                 let process = (self.id, self.incarnation);
-                let until = ctx.now + HOLD_MS;
-                ctx.observer.observe(&Fact::Held { process, member: from, index, until });
-                self.transfer.holds.insert(from, (index, until));
+                let expires_at = ctx.now + HOLD_MS;
+                ctx.observer.observe(&Fact::Held {
+                    process,
+                    member: from,
+                    index,
+                    until: expires_at,
+                });
+                self.transfer.holds.insert(from, (index, expires_at));
             }
             TransferMessage::State { .. } | TransferMessage::Hold(_) => {}
         }
     }
 
-    /// Compacts the log up to `wanted`, but not past an active hold.
-    pub(crate) fn cut_log(&mut self, wanted: u64, ctx: &mut Context<'_>) {
-        let holds = self.transfer.holds.values().filter(|(_, until)| *until > ctx.now);
-        let index = holds.map(|(index, _)| *index).fold(wanted, u64::min);
+    /// Compacts the log up to `target_index`, but not past an active hold.
+    pub(crate) fn cut_log(&mut self, target_index: u64, ctx: &mut Context<'_>) {
+        let holds = self.transfer.holds.values().filter(|(_, expires_at)| *expires_at > ctx.now);
+        let index = holds.map(|(index, _)| *index).fold(target_index, u64::min);
         ctx.observer.observe(&Fact::Cut {
             process: (self.id, self.incarnation),
             index,

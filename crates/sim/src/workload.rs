@@ -1,7 +1,7 @@
-//! The client workload: transfers among a few accounts, contract calls, creations, replacements,
-//! out-of-order nonces, and transactions that simulate an executor panic.
+//! The client workload: value transfers among a few accounts, contract calls, creations,
+//! replacements, out-of-order nonces, and transactions that simulate an executor panic.
 //!
-//! Transactions use impersonated signatures, as on a development chain, because signing and
+//! Transactions use impersonated signatures, as on a development chain, because signing and sender
 //! recovery would take half of a run's time.
 
 use crate::{
@@ -18,19 +18,20 @@ use std::{collections::BTreeMap, sync::Arc};
 
 const COUNTER: Address = address!("00000000000000000000000000000000c0c0c0c0");
 const REVERTER: Address = address!("00000000000000000000000000000000deaddead");
-/// Counts calls in slot 0 and per caller, keeps the last block hash in slot 1 and the counter's
-/// lowest bit in slot 2 (a slot that comes and goes), and logs the count.
+/// The code of the counter contract. It counts calls in slot 0 and per caller, stores the last
+/// block hash in slot 1 and the counter's lowest bit in slot 2 (so that slot is repeatedly created
+/// and cleared), and logs the count.
 const COUNTER_CODE: [u8; 43] = hex!(
     "600054600101806000556000526020 6000a0 33546001013355 600143034060015560005460011660025500"
 );
 const REVERTER_CODE: [u8; 3] = hex!("5f5ffd");
-/// The chain of the repository's own development cluster, with this file's accounts added.
+/// The genesis file of the repository's development cluster, to which a run adds its accounts.
 const GENESIS: &str = include_str!("../../../genesis/dev.json");
 /// The highest number of senders in a run.
 pub(crate) const SENDER_COUNT_MAX: u64 = 6;
 const GWEI: u128 = 1_000_000_000;
 
-/// The genesis of a run.
+/// Returns the genesis of a run, with funded `accounts` and the workload's contracts.
 pub(crate) fn genesis(
     accounts: &[Address],
     block_time_ms: u64,
@@ -73,19 +74,19 @@ pub(crate) fn next_transaction(chain: &Chain, rng: &mut Rng) -> Result<Transacti
     let nonce = chain.ledger.state.accounts[&sender_address(1)].nonce;
     let mut rules = admission_rules(chain);
     rules.chain.any_sender = true;
-    Ok(decode(&Workload::new(1).sign(rng, 0, (nonce, 20), false).raw, &rules)?)
+    Ok(decode(&Workload::new(1).sign(rng, 0, nonce, 20, false).raw, &rules)?)
 }
 
-/// Returns a member's own genesis: the same chain with different settings.
+/// Returns a member's local genesis: the same chain with different settings.
 pub(crate) fn genesis_of(genesis: &ClusterGenesis, member: u64) -> ClusterGenesis {
-    let mut own = genesis.clone();
-    own.options.fee_recipient = Address::with_last_byte(0xf0 + member as u8);
-    own.options.gas_limit = Some(genesis.genesis.gas_limit - 1_000_000 * member);
-    own.options.senders = genesis.options.senders.as_ref().map(|_| senders_without(member));
-    own
+    let mut local = genesis.clone();
+    local.options.fee_recipient = Address::with_last_byte(0xf0 + member as u8);
+    local.options.gas_limit = Some(genesis.genesis.gas_limit - 1_000_000 * member);
+    local.options.senders = genesis.options.senders.as_ref().map(|_| senders_without(member));
+    local
 }
 
-/// Returns the list of all senders but the one with this number. Numbers begin at 1.
+/// Returns an allowlist of all senders except the one with the number `denied`. Numbers start at 1.
 pub(crate) fn senders_without(denied: u64) -> Allowlist {
     let numbers = (1..=SENDER_COUNT_MAX).filter(|number| *number != denied);
     Allowlist::new(numbers.map(sender_address)).expect("senders are few")
@@ -95,7 +96,7 @@ fn sender_address(number: u64) -> Address {
     Address::left_padding_from(&(0xb10c_0000 + number).to_be_bytes())
 }
 
-/// A transaction as its client knows it.
+/// An encoded transaction, with the hash, the sender and the nonce that its client tracks.
 #[derive(Clone, Debug)]
 pub(crate) struct RawTransaction {
     pub(crate) hash: B256,
@@ -114,7 +115,7 @@ pub(crate) struct Workload {
 struct Sender {
     address: Address,
     next_nonce: u64,
-    /// Fee caps of recent nonces, gwei: what a replacement has to outbid.
+    /// The latest fee cap of each nonce in gwei, which a replacement must outbid.
     fees: BTreeMap<u64, u128>,
 }
 
@@ -132,13 +133,13 @@ impl Workload {
         self.senders.iter().map(|sender| sender.address).collect()
     }
 
-    /// The nonces that are used up once everything is included.
+    /// Returns the nonce that each sender has once all its transactions are included.
     pub(crate) fn planned_nonces(&self) -> Vec<(Address, u64)> {
         self.senders.iter().map(|sender| (sender.address, sender.next_nonce)).collect()
     }
 
-    /// The transactions that one client sends now, and those that must follow later to close nonce
-    /// gaps.
+    /// Returns the transactions that one client sends now, and those that must follow later to
+    /// close nonce gaps.
     pub(crate) fn burst(&mut self, rng: &mut Rng) -> (Vec<RawTransaction>, Vec<RawTransaction>) {
         let sender_index = rng.index(self.senders.len());
         let mut now = Vec::new();
@@ -148,9 +149,9 @@ impl Workload {
             self.senders[sender_index].next_nonce += 1;
             let fee = 20 + u128::from(rng.below(20));
             let poison = rng.chance(25);
-            now.push(self.sign(rng, sender_index, (nonce, fee), poison));
+            now.push(self.sign(rng, sender_index, nonce, fee, poison));
             if poison {
-                later.push(self.sign(rng, sender_index, (nonce, fee * 2), false));
+                later.push(self.sign(rng, sender_index, nonce, fee * 2, false));
             }
         }
         if rng.chance(300) {
@@ -166,7 +167,7 @@ impl Workload {
                 .collect();
             let (nonce, fee) = recent[rng.index(recent.len())];
             if fee < 1 << 20 {
-                now.push(self.sign(rng, sender_index, (nonce, fee * 2), false));
+                now.push(self.sign(rng, sender_index, nonce, fee * 2, false));
             }
         }
         // Later nonces first: the others are sent when these have been in the pool for a while.
@@ -190,7 +191,7 @@ impl Workload {
         let count = rng.within(1..=2);
         self.senders[sender_index].next_nonce += count;
         let nonces = next_nonce..next_nonce + count;
-        nonces.map(|nonce| self.sign(rng, sender_index, (nonce, 20), false)).collect()
+        nonces.map(|nonce| self.sign(rng, sender_index, nonce, 20, false)).collect()
     }
 
     /// Returns one more transaction from every sender.
@@ -198,7 +199,7 @@ impl Workload {
         let round = (0..self.senders.len()).map(|sender_index| {
             let nonce = self.senders[sender_index].next_nonce;
             self.senders[sender_index].next_nonce += 1;
-            self.sign(rng, sender_index, (nonce, 50), false)
+            self.sign(rng, sender_index, nonce, 50, false)
         });
         round.collect()
     }
@@ -207,7 +208,8 @@ impl Workload {
         &mut self,
         rng: &mut Rng,
         sender_index: usize,
-        (nonce, fee): (u64, u128),
+        nonce: u64,
+        fee: u128,
         poison: bool,
     ) -> RawTransaction {
         let random = |rng: &mut Rng| self.senders[rng.index(self.senders.len())].address;

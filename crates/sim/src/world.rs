@@ -1,7 +1,8 @@
-//! One run: virtual time, the queue of events, the nodes, the network, the clients and the faults.
+//! One run of the chain simulator: virtual time, the queue of events, the nodes, the network, the
+//! clients and the faults.
 
 use crate::{
-    Mutant, Options,
+    Mutant, Options, Summary,
     chain::{ChainConfig, Failure},
     faults::{self, CLOCK_ERROR_MS_MAX, Fault},
     gateway::Answer,
@@ -11,6 +12,7 @@ use crate::{
     node::{Context, Effect, Node, NodeEvent, Packet},
     observer::Observer,
     rng::Rng,
+    trace::SIMULATOR_TRACE_ID,
     workload::{RawTransaction, SENDER_COUNT_MAX, Workload, genesis, genesis_of, senders_without},
 };
 use alloy_primitives::{B256, Bytes};
@@ -25,9 +27,9 @@ use std::{
     sync::Arc,
 };
 
-/// When faults stop.
+/// The simulated time at which fault injection stops.
 const FAULTS_END_MS: u64 = 5_000;
-/// When the cluster must have settled.
+/// The simulated time by which the cluster must have settled.
 const END_MS: u64 = 40_000;
 /// The capacity of a pool that the workload overflows.
 const SMALL_POOL_CAPACITY: usize = 32;
@@ -76,7 +78,7 @@ struct Submission {
 enum SubmissionState {
     Open,
     Acked,
-    /// Permanently refused.
+    /// The cluster has refused the transaction permanently, so its client does not retry.
     Refused,
 }
 
@@ -115,22 +117,23 @@ impl World {
         let reverts =
             seed % 4 == 2 && matches!(options.mutant, None | Some(Mutant::RevertsIgnored));
         let mut genesis = genesis(&workload.addresses(), block_time_ms, rng.chance(300), reverts);
-        let has_lists =
+        let has_allowlists =
             seed % 5 == 3 && matches!(options.mutant, None | Some(Mutant::DeniedStayPooled));
-        genesis.options.senders = has_lists.then(|| senders_without(0));
+        genesis.options.senders = has_allowlists.then(|| senders_without(0));
         let pool_capacity = if seed % 3 == 1 { SMALL_POOL_CAPACITY } else { POOL_TX_COUNT_MAX };
         let machines = [3, 3, 5][rng.index(3)];
         let id = |machine| raft_id(machine, 0).expect("machines are few");
         // Some clusters start with one member and add the others later.
-        let founders = if rng.chance(400) { 1 } else { machines };
-        let log_kept = [15, 2000][rng.index(2)];
+        let initial_member_count = if rng.chance(400) { 1 } else { machines };
+        let retained_entry_count = [15, 2000][rng.index(2)];
         let distributes = options.mutant.map_or(seed % 11 < 3, |it| it == Mutant::LateUnitsAwaited);
         let distribution = if distributes { Distribution::Always } else { Distribution::Off };
         let node = |machine| {
-            let founded = (machine == 0).then(|| Members::founders((0..founders).map(id)));
+            let initial_members =
+                (machine == 0).then(|| Members::founders((0..initial_member_count).map(id)));
             let genesis = Arc::new(genesis_of(&genesis, machine));
             let config = ChainConfig { genesis, pool_capacity, mutant: options.mutant };
-            Node::new(id(machine), founded, log_kept, config, distribution)
+            Node::new(id(machine), initial_members, retained_entry_count, config, distribution)
         };
         let nodes = (0..machines).map(node).collect::<Result<_, _>>();
         let network = Network::new(&mut rng);
@@ -147,7 +150,7 @@ impl World {
             blocks_after_faults: None,
             quiet: false,
             is_sequential,
-            founders,
+            founders: initial_member_count,
             wipes: 0,
             wrong_clocks: 0,
             genesis,
@@ -157,7 +160,7 @@ impl World {
 
     pub(crate) fn run(&mut self) {
         for node in 0..self.nodes.len() as u64 {
-            // Delay the other members, so that the founder's log is long when they join.
+            // Delay the other members, so that the first member's log is long when they join.
             let delay = if node < self.founders { 0 } else { self.rng.within(600..=2500) };
             self.schedule(delay, Event::Start { node, incarnation: 0 });
         }
@@ -168,9 +171,9 @@ impl World {
             && let Some(((time, _), event)) = self.queue.pop_first()
         {
             self.now = time;
-            let at_rest =
+            let is_finished =
                 matches!(event, Event::CheckSettled) && self.quiet && self.is_log_applied();
-            if at_rest || time > END_MS {
+            if is_finished || time > END_MS {
                 return self.end();
             }
             self.handle(event);
@@ -185,8 +188,8 @@ impl World {
     fn handle(&mut self, event: Event) {
         match event {
             Event::Node { node, incarnation, event } => {
-                let at = &self.nodes[node as usize];
-                if !at.running || at.incarnation != incarnation {
+                let target = &self.nodes[node as usize];
+                if !target.running || target.incarnation != incarnation {
                     return;
                 }
                 if let Some(delay) = self.pause_left(node) {
@@ -199,33 +202,33 @@ impl World {
                 if let Some(delay) = self.pause_left(machine) {
                     return self.schedule(delay, Event::Packet { from, to, packet });
                 }
-                let at = &self.nodes[machine as usize];
+                let target = &self.nodes[machine as usize];
                 // A packet is addressed to a Raft id, or to a machine whatever its id.
-                if at.running && (to == at.id || to == machine) {
+                if target.running && (to == target.id || to == machine) {
                     self.with_node(machine, |node, ctx| node.receive(from, packet, ctx));
                 }
             }
             Event::Start { node, incarnation } => {
-                let at = &self.nodes[node as usize];
-                if !at.running && at.incarnation == incarnation {
+                let target = &self.nodes[node as usize];
+                if !target.running && target.incarnation == incarnation {
                     self.observer.trace.line(self.now, node, || "starts".to_owned());
                     self.with_node(node, Node::start);
                 }
             }
-            Event::Raw { node, raws } => {
+            Event::Raw { node, raws: raw_transactions } => {
                 if let Some(delay) = self.pause_left(node) {
-                    return self.schedule(delay, Event::Raw { node, raws });
+                    return self.schedule(delay, Event::Raw { node, raws: raw_transactions });
                 }
                 if self.nodes[node as usize].running {
                     self.with_node(node, |node, ctx| {
-                        node.on_raw_transactions(&raws, ctx);
+                        node.on_raw_transactions(&raw_transactions, ctx);
                         Ok(())
                     });
                 }
             }
             Event::Burst => self.burst(),
             Event::Try { hash } => self.try_again(hash),
-            Event::Answer(answer) => self.on_answer(answer),
+            Event::Answer(response) => self.on_answer(response),
             Event::Fault if self.blocks_after_faults.is_none() => {
                 let fault = Fault::draw(&mut self.rng, &self.nodes);
                 self.inject(fault);
@@ -243,14 +246,14 @@ impl World {
     }
 
     fn pause_left(&self, node: NodeId) -> Option<u64> {
-        let left = self.nodes[node as usize].paused_until.saturating_sub(self.now);
-        (left > 0).then_some(left)
+        let remaining = self.nodes[node as usize].paused_until.saturating_sub(self.now);
+        (remaining > 0).then_some(remaining)
     }
 
     fn with_node(
         &mut self,
         id: NodeId,
-        act: impl FnOnce(&mut Node, &mut Context<'_>) -> Result<(), Failure>,
+        action: impl FnOnce(&mut Node, &mut Context<'_>) -> Result<(), Failure>,
     ) {
         let mut ctx = Context {
             now: self.now,
@@ -261,14 +264,14 @@ impl World {
             out: Vec::new(),
         };
         let node = &mut self.nodes[id as usize];
-        let done = act(node, &mut ctx);
-        let out = ctx.out;
+        let result = action(node, &mut ctx);
+        let effects = ctx.out;
         let incarnation = node.incarnation;
         let from = node.id;
-        if let Err(problem) = done {
+        if let Err(problem) = result {
             self.observer.fail("applies", format!("node {id}: {problem}"));
         }
-        for effect in out {
+        for effect in effects {
             match effect {
                 Effect::Later { delay, event } => {
                     self.schedule(delay, Event::Node { node: id, incarnation, event });
@@ -283,11 +286,11 @@ impl World {
                         self.schedule(delay, Event::Packet { from, to, packet });
                     }
                 }
-                Effect::Answer(answer) => {
+                Effect::Answer(response) => {
                     // A client's connection breaks now and then.
                     if self.blocks_after_faults.is_some() || !self.rng.chance(50) {
                         let delay = self.rng.within(1..=10);
-                        self.schedule(delay, Event::Answer(answer));
+                        self.schedule(delay, Event::Answer(response));
                     }
                 }
             }
@@ -304,18 +307,18 @@ impl World {
             self.workload.burst(&mut self.rng)
         };
         let node = self.rng.below(self.nodes.len() as u64);
-        let raws = now.iter().map(|tx| tx.raw.clone()).collect();
+        let raw_transactions = now.iter().map(|tx| tx.raw.clone()).collect();
         for tx in now {
-            let again = self.rng.within(300..=900);
-            self.submit(tx, again);
+            let retry_delay = self.rng.within(300..=900);
+            self.submit(tx, retry_delay);
         }
         for tx in later {
-            let first = self.rng.within(100..=1500);
-            self.submit(tx, first);
+            let send_delay = self.rng.within(100..=1500);
+            self.submit(tx, send_delay);
         }
-        self.schedule(1, Event::Raw { node, raws });
-        let pause = self.rng.within(10..=90);
-        self.schedule(pause, Event::Burst);
+        self.schedule(1, Event::Raw { node, raws: raw_transactions });
+        let interval = self.rng.within(10..=90);
+        self.schedule(interval, Event::Burst);
     }
 
     /// Returns a random sender's new transactions. If its last ones are not in the chain, it sends
@@ -328,15 +331,15 @@ impl World {
         let nonce = accounts.map(|account| account.nonce).max().unwrap_or(0);
         let mut sent = self.submissions.values().map(|submission| &submission.tx);
         if let Some(tx) = sent.find(|tx| (tx.sender, tx.nonce) == (senders[index], nonce)) {
-            let raws = vec![tx.raw.clone()];
+            let raw_transactions = vec![tx.raw.clone()];
             let node = self.rng.below(self.nodes.len() as u64);
-            self.schedule(1, Event::Raw { node, raws });
+            self.schedule(1, Event::Raw { node, raws: raw_transactions });
         }
         self.workload.in_order(&mut self.rng, index, nonce)
     }
 
-    fn submit(&mut self, tx: RawTransaction, try_after: u64) {
-        self.schedule(try_after, Event::Try { hash: tx.hash });
+    fn submit(&mut self, tx: RawTransaction, retry_delay: u64) {
+        self.schedule(retry_delay, Event::Try { hash: tx.hash });
         self.submissions.insert(tx.hash, Submission { tx, state: SubmissionState::Open });
     }
 
@@ -344,9 +347,10 @@ impl World {
     /// it has.
     fn try_again(&mut self, hash: B256) {
         let submission = &self.submissions[&hash];
-        let open = submission.state == SubmissionState::Open;
-        let is_wanted = open || submission.state == SubmissionState::Acked && self.rng.chance(200);
-        if is_wanted
+        let is_pending = submission.state == SubmissionState::Open;
+        let should_send =
+            is_pending || submission.state == SubmissionState::Acked && self.rng.chance(200);
+        if should_send
             && (self.blocks_after_faults.is_none() || self.is_within_window(&submission.tx))
         {
             let raw = submission.tx.raw.clone();
@@ -354,9 +358,9 @@ impl World {
             let delay = self.rng.within(1..=10);
             self.schedule(delay, Event::Raw { node, raws: vec![raw] });
         }
-        if open {
-            let again = self.rng.within(300..=1500);
-            self.schedule(again, Event::Try { hash });
+        if is_pending {
+            let retry_delay = self.rng.within(300..=1500);
+            self.schedule(retry_delay, Event::Try { hash });
         }
     }
 
@@ -367,8 +371,8 @@ impl World {
         self.nodes.iter().any(|node| tx.nonce < next_nonce(node, tx) + self.nonce_window)
     }
 
-    /// Reopens evicted and reverted transactions whose nonces are unused, and sends the open ones
-    /// in nonce order, as a wallet does.
+    /// Marks evicted and reverted transactions whose nonces are unused as pending again, and sends
+    /// all pending ones in nonce order, as a wallet does.
     fn resend_removed(&mut self) {
         if self.observer.removed.is_empty() {
             return;
@@ -381,16 +385,17 @@ impl World {
                 *state = SubmissionState::Open;
             }
         }
-        let open = self.submissions.values().filter(|it| it.state == SubmissionState::Open);
+        let pending = self.submissions.values().filter(|it| it.state == SubmissionState::Open);
         let mut due: Vec<_> =
-            open.map(|it| &it.tx).filter(|tx| self.is_within_window(tx)).collect();
+            pending.map(|it| &it.tx).filter(|tx| self.is_within_window(tx)).collect();
         due.sort_by_key(|tx| tx.nonce);
-        let raws = due.into_iter().map(|tx| tx.raw.clone()).collect();
+        let raw_transactions = due.into_iter().map(|tx| tx.raw.clone()).collect();
         let node = self.rng.below(self.nodes.len() as u64);
-        self.schedule(1, Event::Raw { node, raws });
+        self.schedule(1, Event::Raw { node, raws: raw_transactions });
     }
 
-    fn on_answer(&mut self, Answer { hash, asked_at, result }: Answer) {
+    fn on_answer(&mut self, response: Answer) {
+        let Answer { hash, asked_at: requested_at, result } = response;
         let Some(submission) = self.submissions.get_mut(&hash) else { return };
         match result {
             Ok(()) => {
@@ -399,19 +404,20 @@ impl World {
             }
             Err(SubmitFailure::Refused(error)) => {
                 use PoolError as E;
-                let for_good = matches!(error, E::NonceTooLow { .. } | E::ReplacementUnderpriced);
-                let for_now =
+                let is_permanent =
+                    matches!(error, E::NonceTooLow { .. } | E::ReplacementUnderpriced);
+                let is_temporary =
                     matches!(error, E::NonceTooHigh { .. } | E::QueuedFunds { .. } | E::PoolFull)
                         || matches!(error, E::SenderNotAuthorized | E::DeploymentNotAllowed);
-                if !for_good && !for_now {
+                if !is_permanent && !is_temporary {
                     self.observer.fail("workload", format!("{hash}: {error}"));
                 }
-                if for_good && submission.state == SubmissionState::Open {
+                if is_permanent && submission.state == SubmissionState::Open {
                     submission.state = SubmissionState::Refused;
                 }
-                if for_good {
+                if is_permanent {
                     let error = error.to_string();
-                    self.observer.observe(&Fact::Refused { hash, asked_at, error });
+                    self.observer.observe(&Fact::Refused { hash, asked_at: requested_at, error });
                 }
             }
             Err(_) => {}
@@ -419,25 +425,25 @@ impl World {
     }
 
     fn inject(&mut self, fault: Fault) {
-        self.observer.trace.line(self.now, 9, || format!("{fault:?}"));
+        self.observer.trace.line(self.now, SIMULATOR_TRACE_ID, || format!("{fault:?}"));
         faults::cut(&mut self.network, &fault, self.nodes.len() as u64);
         match fault {
             Fault::Crash { nodes, down_ms } => {
                 for node in nodes {
-                    let at = &mut self.nodes[node as usize];
-                    if at.running {
-                        at.crash(&mut self.rng);
-                        let incarnation = at.incarnation;
+                    let target = &mut self.nodes[node as usize];
+                    if target.running {
+                        target.crash(&mut self.rng);
+                        let incarnation = target.incarnation;
                         self.schedule(down_ms, Event::Start { node, incarnation });
                     }
                 }
             }
             Fault::Wipe { node, down_ms } if self.may_wipe(node) => {
                 self.wipes += 1;
-                let at = &mut self.nodes[node as usize];
-                at.crash(&mut self.rng);
-                at.wipe();
-                let incarnation = at.incarnation;
+                let target = &mut self.nodes[node as usize];
+                target.crash(&mut self.rng);
+                target.wipe();
+                let incarnation = target.incarnation;
                 self.schedule(down_ms, Event::Start { node, incarnation });
             }
             Fault::Pause { node, ms } => self.nodes[node as usize].paused_until = self.now + ms,
@@ -452,47 +458,49 @@ impl World {
     /// Returns whether a majority of voters' clocks stay right, in every node's view of the
     /// membership, if this machine's is set to `ms`.
     fn may_jump(&self, machine: NodeId, ms: i64) -> bool {
-        let are_many = |node: &Node| {
+        let has_three_voters = |node: &Node| {
             let voters = &node.raft.members().voters;
             !voters.is_empty() && voters.iter().all(|voters| voters.len() > 2)
         };
-        let is_right = |node: &Node| node.clock.wall_ms.abs() <= CLOCK_ERROR_MS_MAX;
+        let has_correct_clock = |node: &Node| node.clock.wall_ms.abs() <= CLOCK_ERROR_MS_MAX;
         let others = || self.nodes.iter().filter(|node| node_number(node.id) != machine);
-        ms.abs() <= CLOCK_ERROR_MS_MAX || self.nodes.iter().all(are_many) && others().all(is_right)
+        ms.abs() <= CLOCK_ERROR_MS_MAX
+            || self.nodes.iter().all(has_three_voters) && others().all(has_correct_clock)
     }
 
     /// Returns whether a majority survives the loss of this machine's disk, in every node's view of
     /// the membership. A learner may be promoted before the loss of its disk is noticed.
     fn may_wipe(&self, machine: NodeId) -> bool {
-        let lives = |id| {
-            let at = node_number(id);
-            at != machine && self.nodes[at as usize].id == id
+        let survives = |id| {
+            let number = node_number(id);
+            number != machine && self.nodes[number as usize].id == id
         };
         let others = self.nodes.iter().filter(|node| node_number(node.id) != machine);
-        let mut known = others.map(|node| node.raft.members()).filter(|m| !m.all().is_empty());
-        let is_spared = |members: &Members| {
+        let mut memberships =
+            others.map(|node| node.raft.members()).filter(|m| !m.all().is_empty());
+        let retains_majority = |members: &Members| {
             let voters = || members.voters.last().into_iter().flatten();
-            let lost_learners = members.learners.iter().filter(|id| !lives(**id));
+            let lost_learners = members.learners.iter().filter(|id| !survives(**id));
             // A promoted learner replaces the earlier id of its machine.
             let machines: BTreeSet<_> =
                 voters().chain(lost_learners).map(|id| node_number(*id)).collect();
-            members.is_quorum(lives)
-                && 2 * voters().filter(|id| lives(**id)).count() > machines.len()
+            members.is_quorum(survives)
+                && 2 * voters().filter(|id| survives(**id)).count() > machines.len()
         };
-        known.clone().next().is_some() && known.all(is_spared)
+        memberships.clone().next().is_some() && memberships.all(retains_majority)
     }
 
-    /// Ends the fault phase: heals the network, starts all nodes, and submits one more transaction
-    /// per sender.
+    /// Ends the fault phase: repairs the network, starts all nodes, and submits one more
+    /// transaction per sender.
     fn stop_faults(&mut self) {
-        self.observer.trace.line(self.now, 9, || "faults stop".to_owned());
+        self.observer.trace.line(self.now, SIMULATOR_TRACE_ID, || "faults stop".to_owned());
         self.network.heal();
         let counts = self.nodes.iter().map(|node| node.chain.ledger.appended_count);
         self.blocks_after_faults = counts.max();
         for node in 0..self.nodes.len() as u64 {
-            let at = &mut self.nodes[node as usize];
-            at.paused_until = 0;
-            let incarnation = at.incarnation;
+            let target = &mut self.nodes[node as usize];
+            target.paused_until = 0;
+            let incarnation = target.incarnation;
             self.schedule(0, Event::Start { node, incarnation });
         }
         for tx in self.workload.last_round(&mut self.rng) {
@@ -508,14 +516,16 @@ impl World {
             .count()
     }
 
-    /// Whether every client has a final answer, all pools are empty, and the chain has grown.
+    /// Whether every client has a final response, all pools are empty, and the chain has grown.
     fn is_settled(&self) -> bool {
-        let grown = self.blocks_after_faults.unwrap_or_default() + 1;
-        let done = |node: &Node| {
+        let appended_count_min = self.blocks_after_faults.unwrap_or_default() + 1;
+        let is_node_settled = |node: &Node| {
             let chain = &node.chain;
-            node.running && chain.pool().status() == (0, 0) && chain.ledger.appended_count >= grown
+            node.running
+                && chain.pool().status() == (0, 0)
+                && chain.ledger.appended_count >= appended_count_min
         };
-        self.open_count() == 0 && self.nodes.iter().all(done)
+        self.open_count() == 0 && self.nodes.iter().all(is_node_settled)
     }
 
     /// Whether all nodes have the same log and have applied all of it.
@@ -534,24 +544,24 @@ impl World {
             let line = || format!("ends as {raft}, applied {applied}, pool {pool:?}");
             self.observer.trace.line(self.now, node.id, line);
         }
-        let end = FinalState {
+        let final_state = FinalState {
             genesis: &self.genesis,
             nodes: self.nodes.iter().map(|node| &node.chain).collect(),
             blocks_after_faults: self.blocks_after_faults.unwrap_or_default(),
             unanswered: self.open_count(),
             planned_nonces: self.workload.planned_nonces(),
         };
-        let height = end.nodes[0].head().number;
+        let height = final_state.nodes[0].head().number;
         let now = self.now;
-        self.observer.trace.line(now, 9, || format!("end at height {height}"));
-        self.observer.observe(&Fact::End(&end));
+        self.observer.trace.line(now, SIMULATOR_TRACE_ID, || format!("end at height {height}"));
+        self.observer.observe(&Fact::End(&final_state));
     }
 
-    pub(crate) fn summary(&self) -> crate::Summary {
+    pub(crate) fn summary(&self) -> Summary {
         let chain = &self.nodes[0].chain;
         let applied = &self.observer.applied_at;
         let distinct: BTreeSet<_> = applied.iter().map(|(hash, _)| hash).collect();
-        crate::Summary {
+        Summary {
             blocks: chain.head().number,
             transactions: chain.ledger.blocks.iter().map(|block| block.transactions.len()).sum(),
             pipelined: self.observer.pipelined,

@@ -1,5 +1,6 @@
 //! Prints how long a durable append to the Raft log takes: `cargo run --release -p
-//! blockraft-storage --example log_append [DIRECTORY]`. Beside it, what the disk itself takes.
+//! blockraft-storage --example log_append [DIRECTORY]`. For comparison, it also measures a plain
+//! write and sync.
 
 #![expect(
     clippy::disallowed_methods,
@@ -46,9 +47,9 @@ fn measure(datadir: &Path) -> Result<(), Box<dyn std::error::Error>> {
             let entries: Vec<LogRecord> = (index..index + count)
                 .map(|index| LogRecord { index, bytes: bytes.clone() })
                 .collect();
-            let start = Instant::now();
+            let started_at = Instant::now();
             log.append(&entries)?;
-            times.push(start.elapsed());
+            times.push(started_at.elapsed());
             index += count;
         }
         report(&format!("append of {count} entries of {ENTRY_BYTES} bytes"), times);
@@ -56,10 +57,10 @@ fn measure(datadir: &Path) -> Result<(), Box<dyn std::error::Error>> {
     let file = preallocated(&datadir.join("plain"))?;
     let mut times = Vec::with_capacity(ROUNDS);
     for round in 0..ROUNDS {
-        let start = Instant::now();
+        let started_at = Instant::now();
         file.write_all_at(&[round as u8; 4096], 4096 * round as u64)?;
         file.sync_data()?;
-        times.push(start.elapsed());
+        times.push(started_at.elapsed());
     }
     report("fdatasync of 4096 bytes in a preallocated file", times);
     Ok(())
@@ -72,8 +73,14 @@ fn preallocated(path: &Path) -> std::io::Result<File> {
     Ok(file)
 }
 
-fn report(what: &str, mut times: Vec<Duration>) {
+fn report(label: &str, mut times: Vec<Duration>) {
     times.sort();
-    let at = |percent: usize| times[(times.len() - 1) * percent / 100].as_secs_f64() * 1e3;
-    println!("{what}: p50 {:.2} ms, p90 {:.2} ms, p99 {:.2} ms", at(50), at(90), at(99));
+    let percentile_ms =
+        |percent: usize| times[(times.len() - 1) * percent / 100].as_secs_f64() * 1e3;
+    println!(
+        "{label}: p50 {:.2} ms, p90 {:.2} ms, p99 {:.2} ms",
+        percentile_ms(50),
+        percentile_ms(90),
+        percentile_ms(99)
+    );
 }

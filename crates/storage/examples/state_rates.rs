@@ -1,6 +1,6 @@
 //! Prints what persisting and reading the state costs: `cargo run --release -p blockraft-storage
-//! --example state_rates [DIRECTORY]`. Beside it, plain sorted upserts of the same keys into one
-//! MDBX table of the same size.
+//! --example state_rates [DIRECTORY]`. For comparison, it also measures plain sorted upserts of the
+//! same keys into one MDBX table of the same size.
 
 #![expect(
     clippy::disallowed_methods,
@@ -102,61 +102,63 @@ fn measure(datadir: &Path) -> Result<(), Anything> {
         apply(&store, diff(first..first + 100_000, 1));
         store.persist()?;
     }
-    let plain = Plain::open(&datadir.join("plain"))?;
-    plain.upsert(0..ACCOUNTS, 1)?;
+    let baseline = Plain::open(&datadir.join("plain"))?;
+    baseline.upsert(0..ACCOUNTS, 1)?;
 
     let mut rng = SmallRng::seed_from_u64(1);
     for round in 0..ROUNDS {
         let keys: Vec<u64> = (0..BATCH_KEYS).map(|_| rng.random_range(0..ACCOUNTS)).collect();
-        let start = Instant::now();
+        let started_at = Instant::now();
         for block in keys.chunks((BATCH_KEYS / BATCH_BLOCKS) as usize) {
             apply(&store, diff(block.iter().copied(), round + 2));
         }
-        let applied = start.elapsed();
-        let start = Instant::now();
+        let applied = started_at.elapsed();
+        let started_at = Instant::now();
         let persisted = store.persist()?;
-        let ours = start.elapsed();
-        let start = Instant::now();
-        plain.upsert(keys.into_iter(), round + 2)?;
-        let theirs = start.elapsed();
+        let persist_time = started_at.elapsed();
+        let started_at = Instant::now();
+        baseline.upsert(keys.into_iter(), round + 2)?;
+        let baseline_time = started_at.elapsed();
         println!(
             "{} keys in {} blocks: apply {:.2} us a key, persist {:.2} us a key, plain upserts {:.2} us: {:.2}x",
             persisted.keys,
             persisted.blocks,
             micros(applied, persisted.keys as u64),
-            micros(ours, persisted.keys as u64),
-            micros(theirs, persisted.keys as u64),
-            ours.as_secs_f64() / theirs.as_secs_f64()
+            micros(persist_time, persisted.keys as u64),
+            micros(baseline_time, persisted.keys as u64),
+            persist_time.as_secs_f64() / baseline_time.as_secs_f64()
         );
     }
     let head = store.head().number;
     for (name, oldest) in [("the head", head), ("any block", 10)] {
-        let start = Instant::now();
+        let started_at = Instant::now();
         for _ in 0..READS {
             let view = store.view(rng.random_range(oldest..=head))?;
             view.account(address(rng.random_range(0..ACCOUNTS)))?;
         }
-        println!("an account at {name}: {:.2} us", micros(start.elapsed(), READS));
+        println!("an account at {name}: {:.2} us", micros(started_at.elapsed(), READS));
     }
-    let start = Instant::now();
+    let started_at = Instant::now();
     let mut count = 0;
     for partition in 0..=255 {
-        let mut range = (B256::ZERO, B256::repeat_byte(0xff));
-        (range.0[0], range.1[0]) = (partition, partition);
-        store.trie().accounts(u64::MAX, range, &mut |_, _, _| {
+        let mut from = B256::ZERO;
+        from[0] = partition;
+        let mut to = B256::repeat_byte(0xff);
+        to[0] = partition;
+        store.trie().accounts(u64::MAX, from, to, &mut |_, _, _| {
             count += 1;
             true
         })?;
     }
-    println!("a walk over {count} accounts: {:.2} us each", micros(start.elapsed(), count));
-    let start = Instant::now();
+    println!("a walk over {count} accounts: {:.2} us each", micros(started_at.elapsed(), count));
+    let started_at = Instant::now();
     let mut donor = store.donor();
     let summary = donor.summary()?;
     let plan = Plan::new(&summary, donor.block_id(summary.oldest_state)?);
     let mut download = store.begin_download(plan)?;
     let position = download.pull(&mut donor, &mut |_| {})?;
     store.install(download.finish(&position)?)?;
-    println!("a transfer of all of it: {:.1} s", start.elapsed().as_secs_f64());
+    println!("a transfer of all of it: {:.1} s", started_at.elapsed().as_secs_f64());
     Ok(())
 }
 

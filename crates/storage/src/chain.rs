@@ -1,8 +1,9 @@
-//! The chain environment: blocks, their index, the pool, and the applied position.
+//! The chain's MDBX environment, which holds the blocks, their index, the transaction pool and the
+//! applied log position.
 //!
 //! New blocks are written to a table, in the MDBX transaction that advances the position. A
-//! background task seals them into segments and runs (`maintenance.rs`), and `blocks.rs` reads them
-//! from either location.
+//! background task seals them into segment files and index runs (`maintenance.rs`), and `blocks.rs`
+//! reads them from either location.
 
 mod base_values;
 pub(crate) mod blocks;
@@ -17,12 +18,14 @@ mod items;
 mod keys;
 mod link;
 pub(crate) mod maintenance;
+mod maintenance_state;
 mod merge;
 pub(crate) mod recent;
 pub(crate) mod record;
 pub(crate) mod repair;
 mod run;
 pub(crate) mod search;
+pub(crate) mod search_order;
 mod segment;
 mod slices;
 
@@ -48,7 +51,7 @@ const SETTINGS: &[u8] = b"settings";
 const FINALITY: &[u8] = b"finality";
 const DEVELOPMENT: &[u8] = b"development";
 
-/// The open chain environment.
+/// The chain's open database: its MDBX environment and the block files beside it.
 #[derive(Debug)]
 pub(crate) struct Chain {
     env: Arc<Env>,
@@ -63,11 +66,12 @@ pub(crate) struct Chain {
 pub(crate) struct ChainMeta {
     /// Hash of block 0.
     pub(crate) genesis: B256,
-    /// State environments of this directory.
+    /// Number of state shards in this data directory.
     pub(crate) shards: u8,
     /// Number and hash of the last block.
     pub(crate) head: (u64, B256),
-    /// Position of the state machine, whose pool this is.
+    /// The log position that the state machine has applied. The stored pool belongs to this
+    /// position.
     pub(crate) applied: AppliedPosition,
 }
 
@@ -85,14 +89,15 @@ impl Chain {
         &self.env
     }
 
-    /// The position of the chain; `None` if it was never written.
+    /// Reads the chain's metadata, or returns `None` if it was never written.
     pub(crate) fn meta(&self) -> Result<Option<ChainMeta>, StorageError> {
         let tx = self.env.read()?;
         let Some(bytes) = tx.get(CHAIN_META, STATE)? else { return Ok(None) };
         ChainMeta::decode(&bytes, &format!("{} meta", self.env.path().display())).map(Some)
     }
 
-    /// Reads the settings from the log. Returns the default if none are stored.
+    /// Reads the replicated settings that log entries have changed. Returns the default if none are
+    /// stored.
     pub(crate) fn settings(&self) -> Result<SettingsRecord, StorageError> {
         let tx = self.env.read()?;
         let Some(bytes) = tx.get(CHAIN_META, SETTINGS)? else {
@@ -119,7 +124,8 @@ impl Chain {
         &self,
         blocks: &[&CommittedBlock],
         pool: &[PoolEffect<'_>],
-        (settings, development): (Option<&SettingsRecord>, Option<&Development>),
+        settings: Option<&SettingsRecord>,
+        development: Option<&Development>,
         meta: &ChainMeta,
     ) -> Result<(), StorageError> {
         let tx = self.env.write()?;
@@ -171,7 +177,7 @@ impl Chain {
         tx.put(CHAIN_META, STATE, &meta.encode())
     }
 
-    /// The stored pool, sorted by id.
+    /// Reads the stored transaction pool, sorted by admission id.
     pub(crate) fn pool(&self) -> Result<Vec<PoolRecord>, StorageError> {
         let tx = self.env.read()?;
         let mut table = tx.cursor(POOL)?;
@@ -190,7 +196,7 @@ impl Chain {
         self.blocks.header(number)
     }
 
-    /// A block's hash, without decoding its header.
+    /// Returns a block's hash without decoding its header.
     pub(crate) fn hash(&self, number: u64) -> Result<Option<B256>, StorageError> {
         self.blocks.hash(number)
     }
@@ -229,24 +235,26 @@ fn write_development(
 }
 
 impl ChainMeta {
-    /// The bytes on disk and in a snapshot's header: format version, postcard.
+    /// Encodes the metadata for the disk and for a snapshot's header: the format version, followed
+    /// by postcard.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut bytes = FORMAT_VERSION.to_be_bytes().to_vec();
         bytes.extend(postcard::to_stdvec(self).expect("numbers and bytes always serialise"));
         bytes
     }
 
-    /// Reads [`Self::encode`] back; `place` is where the bytes are from.
-    pub(crate) fn decode(bytes: &[u8], place: &str) -> Result<Self, StorageError> {
+    /// Decodes the output of [`Self::encode`]. `location` names the source of the bytes in errors.
+    pub(crate) fn decode(bytes: &[u8], location: &str) -> Result<Self, StorageError> {
         let (version, state) = bytes
             .split_first_chunk()
-            .ok_or_else(|| StorageError::corrupt(place, "value is too short"))?;
+            .ok_or_else(|| StorageError::corrupt(location, "value is too short"))?;
         let got = u32::from_be_bytes(*version);
         if got != FORMAT_VERSION {
-            let place = place.to_owned();
-            return Err(StorageError::Version { place, got, expected: FORMAT_VERSION });
+            let location = location.to_owned();
+            return Err(StorageError::Version { place: location, got, expected: FORMAT_VERSION });
         }
-        postcard::from_bytes(state).map_err(|error| StorageError::corrupt(place, error.to_string()))
+        postcard::from_bytes(state)
+            .map_err(|error| StorageError::corrupt(location, error.to_string()))
     }
 }
 
@@ -276,11 +284,11 @@ mod tests {
         assert_eq!(hex::encode(&bytes), expected);
         assert_eq!(ChainMeta::decode(&bytes, "test").unwrap(), meta);
         let newer = [&[0, 0, 0, 4], &bytes[4..]].concat();
-        let refused = ChainMeta::decode(&newer, "test");
-        assert!(matches!(refused, Err(StorageError::Version { got: 4, expected: 3, .. })));
+        let result = ChainMeta::decode(&newer, "test");
+        assert!(matches!(result, Err(StorageError::Version { got: 4, expected: 3, .. })));
     }
 
-    /// postcard's length before bytes.
+    /// The length prefix that postcard writes before a 32-byte hash.
     const LENGTH: &str = "20";
     const MEMBERSHIP: &str = "02aabb";
 }

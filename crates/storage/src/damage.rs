@@ -5,26 +5,26 @@ use alloy_primitives::B256;
 use serde::Serialize;
 use std::fmt;
 
-/// A damaged record, with its place as far as it is known.
+/// A report of damaged data on disk, with its location as far as it is known.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Damage {
-    /// The state shard; `None` for the chain.
+    /// The index of the damaged state shard; `None` if the damage is in the chain's database.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub shard: Option<usize>,
-    /// First byte of the hashed addresses.
+    /// The damaged partition, which is the first byte of its hashed addresses.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub partition: Option<u8>,
     /// The table, named as in `tables.rs`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub table: Option<&'static str>,
-    /// keccak256 of the account's address, or of a code.
+    /// The hashed address or the code hash of the damaged record.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<B256>,
-    /// keccak256 of the slot's number.
+    /// The hashed storage slot of the damaged record.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub slot: Option<B256>,
-    /// The block that a record of the history or of the chain is of.
+    /// The number of the block that a damaged history or chain record belongs to.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub block: Option<u64>,
     /// Description of the problem.
@@ -32,12 +32,12 @@ pub struct Damage {
 }
 
 impl Damage {
-    /// Damage of a whole shard.
+    /// Creates a report of damage that affects a whole state shard.
     pub fn of_shard(shard: usize, problem: impl Into<String>) -> Self {
         Self { shard: Some(shard), problem: problem.into(), ..Self::default() }
     }
 
-    /// Damage of the chain.
+    /// Creates a report of damage in the chain's database.
     pub fn of_chain(problem: impl Into<String>) -> Self {
         Self { problem: problem.into(), ..Self::default() }
     }
@@ -46,7 +46,8 @@ impl Damage {
         Self { table: Some(table), ..Self::of_shard(shard, problem) }
     }
 
-    /// Damage at a key of a state table, as far as the key can be read.
+    /// Creates a report of damage at a key of a state table. The parts that a truncated key lacks
+    /// are omitted.
     pub(crate) fn at_key(
         shard: usize,
         table: &'static str,

@@ -1,23 +1,28 @@
 //! The files of a data directory: its lock, its identity, and its layout.
 //!
 //! ```text
-//! LOCK            held by the process that has the directory open (a kernel lock: it dies with it)
-//! genesis.json    the chain; written last by `init`, so a directory that has it is whole
+//! LOCK            a kernel lock, held by the process that has the directory open
+//! genesis.json    the chain; `init` writes it last, so a directory that has it is complete
 //! identity        cluster, node, and the rules that `genesis.json` must keep; JSON
-//! CURRENT         number of the generation in use; absent for 0. `linked` follows it if the generation has folders on volumes
+//! CURRENT         number of the generation in use; absent for 0. `linked` follows it
+//!                 if the generation has folders on volumes
 //! log/            Raft log, and the directory's format
 //! chain/ state-NN/                 generation 0: chain and state shards
-//! generation-G/chain/ ../state-NN/ generation G, made by a transfer or a restore
-//! generation-G/download            how far the transfer into it has come
-//! generation-G/genesis.json        the genesis after a fork's reset, until it has replaced the one above
-//! HOLD            there while another member pulls the state: a restart keeps the history for it
+//! generation-G/chain/ ../state-NN/ generation G, created by a state transfer or a restore
+//! generation-G/download            the progress of the state transfer into it
+//! generation-G/genesis.json        the genesis after a fork's reset, until it has replaced
+//!                                  the one above
+//! HOLD            exists while a peer pulls the state, so that a restart retains the history
 //! UNLOGGED        marks a state that a replay of the log would not give: new members pull it
-//! retired/        databases that the cluster is not proven to continue, or whose history a transfer could not keep
-//! RETIRING        there while the chain is being moved into `retired/`
+//! retired/        databases that the cluster is not proven to continue, or whose history a
+//!                 state transfer could not retain
+//! RETIRING        exists while the chain is being moved into `retired/`
 //! LAST_RETIRED    the highest number that a retired generation has had
-//! evidence/       transactions of discarded log entries and of other chains, and reports of a wrong state
+//! evidence/       transactions of discarded log entries and of other chains, and reports of a
+//!                 wrong state
 //! INTENT          what an unfinished `recover` or `snapshot restore` is doing; JSON
-//! RESTORED        the backup that the chain was restored from, until a client has used the chain; JSON
+//! RESTORED        the backup that the chain was restored from, until a client has used the
+//!                 chain; JSON
 //! init.tmp/       an `init` that has not finished
 //! operator.sock   where a running node takes commands; not a file of this crate
 //! ```
@@ -53,12 +58,18 @@ pub(crate) const LOCK: &str = "LOCK";
 const GENESIS: &str = "genesis.json";
 const GENESIS_ADVICE: &str = "Put the file back, or copy it from another member's data directory";
 const IDENTITY: &str = "identity";
-/// The file of an MDBX environment.
+/// The file that holds the number of the generation in use.
+const CURRENT: &str = "CURRENT";
+/// The file of a retired generation that holds its [`RetiredChain`](crate::RetiredChain). It is
+/// written after all data has been moved.
+pub(crate) const DESCRIPTION: &str = "retired.json";
+/// The data file of an MDBX environment.
 pub(crate) const DATA_FILE: &str = "mdbx.dat";
 const INIT: &str = "init.tmp";
-/// The cursor of a transfer, in the generation that it fills.
+/// The file that records the progress of a state transfer, in the generation that is being
+/// downloaded.
 pub(crate) const DOWNLOAD: &str = "download";
-/// Suffix of unfinished files.
+/// The suffix of the names of unfinished files.
 pub(crate) const TEMPORARY: &str = ".tmp";
 
 /// The lock of a data directory, held until dropped or until the process ends.
@@ -74,7 +85,7 @@ pub(crate) struct DataDir {
 }
 
 impl DirLock {
-    /// Takes the lock, making the directory if need be.
+    /// Acquires the lock, and creates the data directory if it is missing.
     #[expect(clippy::disallowed_methods, reason = "the lock file has no content")]
     pub(crate) fn take(datadir: &Path) -> Result<Self, StorageError> {
         create_dirs(datadir)?;
@@ -126,7 +137,7 @@ impl DataDir {
         self.root.join("evidence")
     }
 
-    /// The directory in which `init` works.
+    /// Returns the temporary data directory in which `init` builds a new chain.
     pub(crate) fn init(&self) -> Self {
         Self { root: self.root.join(INIT) }
     }
@@ -136,7 +147,7 @@ impl DataDir {
         self.root.join(GENESIS).exists()
     }
 
-    /// The genesis, or `None` in a directory that was never initialised.
+    /// Reads the genesis, or returns `None` if the directory was never initialised.
     pub(crate) fn read_genesis(&self) -> Result<Option<ClusterGenesis>, StorageError> {
         self.read_genesis_with(ClusterGenesis::from_stored_json)
     }
@@ -169,7 +180,7 @@ impl DataDir {
         Ok(Some(self.without_neutral_edits(genesis)))
     }
 
-    /// Returns the genesis file in the generation in use. It is there only while a reset replaces
+    /// Returns the genesis file in the generation in use. It exists only while a reset replaces
     /// the chain.
     fn staged_genesis(&self) -> Option<PathBuf> {
         let current = self.current().ok().filter(|current| current.number > 0)?;
@@ -199,12 +210,13 @@ impl DataDir {
     /// `init`, including parts that it had already moved. Chain data without such a folder belongs
     /// to another program and is not touched.
     pub(crate) fn begin_init(&self) -> Result<Self, StorageError> {
-        let built = self.init();
+        let init_dir = self.init();
         self.check_replaceable()?;
-        fs::create_dir_all(&built.root).map_err(|error| StorageError::io(&built.root, error))?;
-        clear_folder(&built.root, Layout::Directory)?;
+        fs::create_dir_all(&init_dir.root)
+            .map_err(|error| StorageError::io(&init_dir.root, error))?;
+        clear_folder(&init_dir.root, Layout::Directory)?;
         sync_dir(&self.root)?;
-        Ok(built)
+        Ok(init_dir)
     }
 
     /// Fails if the directory looks uninitialised but holds a chain.
@@ -216,9 +228,9 @@ impl DataDir {
     /// explains that.
     fn has_lost_genesis(&self) -> bool {
         // Foreign files keep the folder of a finished `init` in place.
-        let built = self.init().root;
-        let is_interrupted =
-            list(&built).is_ok_and(|paths| paths.is_empty() || Layout::Directory.has_files(&built));
+        let init_dir = self.init().root;
+        let is_interrupted = list(&init_dir)
+            .is_ok_and(|paths| paths.is_empty() || Layout::Directory.has_files(&init_dir));
         self.is_partial() && !is_interrupted
     }
 
@@ -234,16 +246,17 @@ impl DataDir {
         sync_dir(&self.root)
     }
 
-    /// Moves what `init` built into its place, the genesis last.
+    /// Moves the files that `init` has built into the data directory. The genesis file is moved
+    /// last.
     pub(crate) fn adopt_init(&self) -> Result<(), StorageError> {
-        let built = self.init();
-        let mut entries = Layout::Directory.entries(&built.root)?;
+        let init_dir = self.init();
+        let mut entries = Layout::Directory.entries(&init_dir.root)?;
         entries.retain(|entry| !entry.path.ends_with(INIT));
         entries.sort_by_key(|entry| entry.path.ends_with(GENESIS));
         for entry in entries {
             // A run of `init` that was killed may have moved some of it already.
-            match generation::number_of(&entry.path) {
-                Some(number) if built.generation(number).is_complete() => {
+            match layout::number_of(&entry.path) {
+                Some(number) if init_dir.generation(number).is_complete() => {
                     self.generation(number).replace_with(&entry.path)?;
                     self.set_current(number)?;
                 }
@@ -255,10 +268,10 @@ impl DataDir {
             }));
         }
         sync_dir(&self.root)?;
-        remove_folder(&built.root, Layout::Directory)
+        remove_folder(&init_dir.root, Layout::Directory)
     }
 
-    /// The error for a directory without a genesis.
+    /// Returns the error for a data directory without a genesis file.
     pub(crate) fn not_initialised(&self) -> StorageError {
         if self.has_lost_genesis() {
             let problem =
@@ -282,13 +295,13 @@ impl DataDir {
         StorageError::corrupt(self.root.join(GENESIS).display().to_string(), problem)
     }
 
-    /// The error for a directory of another chain.
+    /// Returns the error for a data directory that belongs to another chain.
     pub(crate) fn another_genesis(&self, got: B256, expected: B256) -> StorageError {
         StorageError::AnotherGenesis { datadir: self.root.clone(), got, expected }
     }
 }
 
-/// The paths in a directory, sorted.
+/// Returns the sorted paths of a directory's entries.
 pub(crate) fn list(path: &Path) -> Result<Vec<PathBuf>, StorageError> {
     let read = || fs::read_dir(path)?.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>();
     let mut paths: Vec<PathBuf> = read().map_err(|error| StorageError::io(path, error))?;
@@ -296,7 +309,8 @@ pub(crate) fn list(path: &Path) -> Result<Vec<PathBuf>, StorageError> {
     Ok(paths)
 }
 
-/// Describes a file that is missing or empty; `None` for one with content.
+/// Returns a description of the problem if a file is missing or empty, and `None` if it has
+/// content.
 pub(crate) fn absence(path: &Path) -> Result<Option<&'static str>, StorageError> {
     match fs::metadata(path) {
         Ok(metadata) => Ok((metadata.len() == 0).then_some("it is empty")),

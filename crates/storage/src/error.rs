@@ -7,8 +7,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// An error of the store. An error of a write means that this node must stop, unless
-/// [`Self::is_full`].
+/// An error of the store. A failed write means that this node must stop, unless [`Self::is_full`]
+/// returns `true`.
 #[derive(Debug, thiserror::Error)]
 pub enum StorageError {
     /// A file operation failed.
@@ -27,10 +27,10 @@ pub enum StorageError {
         /// The operating system's error.
         source: io::Error,
     },
-    /// MDBX failed.
+    /// An MDBX call failed.
     #[error("{}: {action}: {source}", path.display())]
     Mdbx {
-        /// The environment.
+        /// The path of the MDBX environment.
         path: PathBuf,
         /// The operation that failed.
         action: &'static str,
@@ -41,23 +41,23 @@ pub enum StorageError {
     /// queued.
     #[error("{}: the database is as large as its disk was when the node started: start it again", path.display())]
     MapFull {
-        /// The environment.
+        /// The path of the MDBX environment.
         path: PathBuf,
     },
     /// The file system has no space left. Unwritten data stays queued.
     #[error("{}: no space left on device", path.display())]
     DiskFull {
-        /// The environment or file.
+        /// The path of the MDBX environment or file that was being written.
         path: PathBuf,
     },
     /// There is not enough free space to start an operation. Nothing was written.
     #[error("{}: too little space on this disk: {} MiB are free, {} MiB are needed", path.display(), free >> 20, needed.div_ceil(1 << 20))]
     NoRoom {
-        /// A file or directory on it.
+        /// A file or directory on the disk that lacks space.
         path: PathBuf,
-        /// Bytes that are free.
+        /// The free space in bytes.
         free: u64,
-        /// Bytes that are needed.
+        /// The required space in bytes.
         needed: u64,
     },
     /// The disk is too full to finish the migration of a directory from an earlier format. No data
@@ -78,7 +78,7 @@ pub enum StorageError {
         "the data directory already has {count} retired generations (abandoned chains), which is the limit"
     )]
     RetiredLimit {
-        /// Their number.
+        /// The number of retired generations.
         count: usize,
     },
     /// Another process has the directory open.
@@ -92,7 +92,7 @@ pub enum StorageError {
     NotInitialised {
         /// The data directory.
         datadir: PathBuf,
-        /// The file that should be there.
+        /// The name of the missing file.
         missing: &'static str,
     },
     /// The directory holds another chain.
@@ -110,9 +110,9 @@ pub enum StorageError {
     AnotherMember {
         /// The data directory.
         datadir: PathBuf,
-        /// The identity found.
+        /// The node id that is recorded in the directory.
         got: NodeId,
-        /// The identity expected.
+        /// The node id that was given.
         expected: NodeId,
     },
     /// The directory belongs to a member of another cluster with the same block 0.
@@ -125,7 +125,7 @@ pub enum StorageError {
         /// The data directory.
         datadir: PathBuf,
     },
-    /// A snapshot is of another chain.
+    /// A snapshot belongs to another chain.
     #[error("snapshot is of the chain with genesis hash {got}, not {expected}")]
     AnotherSnapshotGenesis {
         /// Genesis hash in the snapshot.
@@ -133,7 +133,7 @@ pub enum StorageError {
         /// Genesis hash of this data directory.
         expected: B256,
     },
-    /// A backup has another chain id or other forks than a given genesis.
+    /// A backup has another chain id or other hardforks than a given genesis.
     #[error(
         "the backup belongs to a chain with other rules than the given genesis file: it has {differences}"
     )]
@@ -144,12 +144,13 @@ pub enum StorageError {
     /// A file of a backup cannot be opened or read.
     #[error("cannot read backup {}: {source}. Check its path and its permissions", path.display())]
     BackupUnreadable {
-        /// The file.
+        /// The path of the backup file.
         path: PathBuf,
         /// The operating system's error.
         source: io::Error,
     },
-    /// The state in a backup is not the chain's, although its files are as they were written.
+    /// The state in a backup does not match the block's state root, although the backup's checksums
+    /// are valid.
     #[error(
         "the saved state of block {block} has the root {got}, expected {expected}: the member that it came from is \
          damaged. Run `blockraft db scrub` there, and take the backup from another member; if that also fails, use a \
@@ -166,9 +167,9 @@ pub enum StorageError {
     /// `genesis.json` cannot be used.
     #[error("{} (put the file back, or copy it from another member): {source}", path.display())]
     Genesis {
-        /// The file.
+        /// The path of the genesis file.
         path: PathBuf,
-        /// Why.
+        /// The reason why the file is invalid.
         source: GenesisError,
     },
     /// `genesis.json` has other rules than the chain in its directory.
@@ -178,12 +179,12 @@ pub enum StorageError {
         path.display()
     )]
     GenesisEdited {
-        /// The file.
+        /// The path of the genesis file.
         path: PathBuf,
         /// The changed keys, each with its new and its original value.
         changes: String,
     },
-    /// Written by another version of this program.
+    /// The data has a format version that this release does not support.
     #[error(
         "{place} has format version {got}, expected {expected}: use the release that wrote \
          it, or back up and recreate the directory"
@@ -191,7 +192,7 @@ pub enum StorageError {
     Version {
         /// The file or database that was read.
         place: String,
-        /// The version found.
+        /// The format version that was found.
         got: u32,
         /// The version this program writes.
         expected: u32,
@@ -199,12 +200,12 @@ pub enum StorageError {
     /// Stored data is corrupt.
     #[error("{place} is corrupt: {problem}")]
     Corrupt {
-        /// File, or table and key.
+        /// The file, or the table and key, that holds the corrupt data.
         place: String,
         /// Description of the problem.
         problem: String,
     },
-    /// A part of the state cannot be read. The others and the chain can.
+    /// A state shard cannot be read. The other shards and the chain are still readable.
     #[error(
         "state shard {shard} is damaged: {problem}. Put the file back, or run `blockraft db repair`"
     )]
@@ -241,14 +242,14 @@ pub enum StorageError {
     /// is geth's.
     #[error("transaction indexing is in progress")]
     IndexIncomplete,
-    /// The chain cannot go back so far.
+    /// The target of an unwind is outside the retained state history.
     #[error("cannot go back to block {to}: the history begins at {oldest}, the head is {head}")]
     Unwind {
-        /// The block to go back to.
+        /// The target block of the unwind.
         to: u64,
-        /// The oldest block whose state is kept.
+        /// The oldest block whose state is retained.
         oldest: u64,
-        /// The last block.
+        /// The number of the head block.
         head: u64,
     },
     /// The log ends before the last entry that the database has applied.
@@ -269,33 +270,34 @@ pub enum StorageError {
     /// Entries must be appended without gaps.
     #[error("cannot append log entry {got}: the next index must be {expected}")]
     LogGap {
-        /// Index of the entry.
+        /// The index of the entry that was submitted.
         got: u64,
-        /// Index that comes next.
+        /// The index that the next entry must have.
         expected: u64,
     },
     /// A key or value exceeds the database's size limit.
     #[error("{table}: a {what} of {got} bytes is over the limit of {limit}")]
     TooLarge {
-        /// The table.
+        /// The name of the table.
         table: &'static str,
-        /// `key` or `value`.
+        /// The part that is too large: `key` or `value`.
         what: &'static str,
         /// The length in bytes.
         got: usize,
-        /// The limit, bytes.
+        /// The size limit in bytes.
         limit: usize,
     },
     /// A failure injected by a test.
     #[error("injected failure at {point}")]
     Injected {
-        /// The crash point.
+        /// The name of the failpoint.
         point: &'static str,
     },
 }
 
 impl StorageError {
-    /// Whether space would heal this: the call may be repeated once there is some.
+    /// Returns whether the error is caused by a lack of space. Such a call may be repeated once
+    /// space is available.
     pub fn is_full(&self) -> bool {
         matches!(
             self,
@@ -313,23 +315,24 @@ impl StorageError {
         Self::Io { path: path.to_owned(), source }
     }
 
-    pub(crate) fn corrupt(place: impl Into<String>, problem: impl Into<String>) -> Self {
-        Self::Corrupt { place: place.into(), problem: problem.into() }
+    pub(crate) fn corrupt(location: impl Into<String>, problem: impl Into<String>) -> Self {
+        Self::Corrupt { place: location.into(), problem: problem.into() }
     }
 
-    /// Damage that no repair heals, with the operator's next step.
-    pub(crate) fn beyond_repair(place: impl Into<String>, problem: impl AsRef<str>) -> Self {
+    /// Returns the error for damage that cannot be repaired automatically, with the operator's next
+    /// step.
+    pub(crate) fn beyond_repair(location: impl Into<String>, problem: impl AsRef<str>) -> Self {
         let advice = "This is not repaired automatically: put an intact copy of the file back, or back up and then empty this \
              member's data directory and restart it to download the chain from the other members. Restore a single \
              node from a backup";
-        Self::corrupt(place, format!("{}. {advice}", problem.as_ref()))
+        Self::corrupt(location, format!("{}. {advice}", problem.as_ref()))
     }
 
     /// Adds the operator's next step to the error of an environment that cannot be opened and has
     /// no repair.
     pub(crate) fn of_unrepairable_env(self) -> Self {
         match self {
-            Self::Corrupt { place, problem } => Self::beyond_repair(place, problem),
+            Self::Corrupt { place: location, problem } => Self::beyond_repair(location, problem),
             Self::Mdbx { path, source, .. } => {
                 Self::beyond_repair(path.display().to_string(), source.to_string())
             }
@@ -358,8 +361,8 @@ impl StorageError {
             | Self::MapFull { path }
             | Self::DiskFull { path }
             | Self::NoRoom { path, .. } => *path = name(path),
-            Self::Corrupt { place, .. } | Self::Version { place, .. } => {
-                *place = name(Path::new(place)).display().to_string();
+            Self::Corrupt { place: location, .. } | Self::Version { place: location, .. } => {
+                *location = name(Path::new(location)).display().to_string();
             }
             _ => {}
         }
@@ -371,7 +374,9 @@ impl From<StorageError> for StateError {
     fn from(error: StorageError) -> Self {
         // Calls and traces pass this error on to clients.
         match error.without_directories() {
-            StorageError::Corrupt { place, problem } => Self::Corrupt { place, problem },
+            StorageError::Corrupt { place: location, problem } => {
+                Self::Corrupt { place: location, problem }
+            }
             other => Self::Database(other.to_string()),
         }
     }
@@ -391,8 +396,12 @@ pub(crate) fn unreadable(path: &Path, source: io::Error) -> StorageError {
 /// Attributes malformed content to the file that it came from. Other errors pass unchanged.
 pub(crate) fn blame(path: &Path, error: StorageError) -> StorageError {
     match error {
-        StorageError::Corrupt { place, problem } if place.is_empty() => damaged(path, problem),
-        StorageError::Corrupt { place, problem } => damaged(path, format!("{place}: {problem}")),
+        StorageError::Corrupt { place: location, problem } if location.is_empty() => {
+            damaged(path, problem)
+        }
+        StorageError::Corrupt { place: location, problem } => {
+            damaged(path, format!("{location}: {problem}"))
+        }
         error => error,
     }
 }

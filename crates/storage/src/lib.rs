@@ -23,7 +23,9 @@
 //! that are applied but not yet persisted. The *history* holds the values of keys before each
 //! block, and a *history index* lists the blocks at which a key changed. A *tombstone* is the
 //! record of a deleted key that has history. A *generation* is one set of chain and shards, which a
-//! transfer replaces as a whole. For the on-disk layout, see `tables.rs` and `datadir.rs`.
+//! state transfer replaces as a whole. A *segment* is an immutable file of old blocks. A *posting*
+//! records that a block contains an index key, and an *index run* is a sorted file of postings. For
+//! the on-disk layout, see `tables.rs` and `datadir.rs`.
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests write their own files"))]
 
 mod chain;
@@ -43,7 +45,8 @@ pub use chain::excerpt::{BlockExcerpt, IncludedTransaction, LogMatcher, Selector
 pub use chain::maintenance::Sealing;
 pub use chain::record::BlockRecord;
 pub use chain::repair::{BlockScrub, BlockSource};
-pub use chain::search::{BlockSearch, Order};
+pub use chain::search::BlockSearch;
+pub use chain::search_order::Order;
 pub use damage::Damage;
 pub use datadir::disk::{DiskSpace, disk_space};
 pub use datadir::machine::{free_disk_bytes, memory_limit_bytes, page_read_count};

@@ -1,4 +1,4 @@
-//! The Raft log, appended to numbered files (decision 0017). An acknowledgement rests on it, so
+//! The Raft log, appended to numbered files (decision 0017). Acknowledgements depend on it, so
 //! every write is on disk when it returns.
 
 pub(crate) mod evidence;
@@ -29,42 +29,46 @@ use std::{
     sync::Arc,
 };
 
-/// The maximum size of an entry.
+/// The maximum size of a log entry in bytes.
 const ENTRY_BYTES_MAX: usize = 1 << 30;
-/// Bytes of an entry that [`RaftLog::read_back`] shows to its filter.
+/// The number of leading bytes of an entry that [`RaftLog::read_back`] passes to its filter.
 const PREFIX_BYTES: u32 = 64;
 
-/// The Raft log of a data directory. A handle: clones share one log, and see each other's writes.
+/// The Raft log of a data directory. This is a handle: clones share one log, and see each other's
+/// writes.
 #[derive(Clone, Debug)]
 pub struct RaftLog {
     inner: Arc<Inner>,
 }
 
+/// The state that all handles of a [`RaftLog`] share.
 #[derive(Debug)]
 struct Inner {
     folder: Folder,
-    /// Held from reading `index` until the write is applied to it.
+    /// The write lock. A writer holds it from reading `index` until its write is applied to
+    /// `index`.
     writer: Mutex<Writer>,
     /// The index of the entries on disk. This lock is never held during I/O.
     index: RwLock<Index>,
-    /// The commit mark, which may be newer than the disk's.
+    /// The committed log id, which may be newer than the one on disk.
     committed: Mutex<Option<Bytes>>,
     pending: PendingAppends,
     /// The folder or first file that opening had to create. It is removed again if nothing is
     /// written, so that a missing original can be put back.
     created: Option<PathBuf>,
-    /// Keeps other processes away as long as the log is open.
+    /// The data directory's lock, which excludes other processes while the log is open.
     _lock: Arc<DirLock>,
 }
 
+/// The state that the log's write lock protects.
 #[derive(Debug)]
 struct Writer {
     appender: Appender,
-    /// A frame was written since the log was opened.
+    /// Whether a frame has been written since the log was opened.
     has_written: bool,
 }
 
-/// Reads entries, and keeps the last file open.
+/// Reads log entries, and keeps the most recently used file open.
 struct Reader<'l> {
     log: &'l Inner,
     open: Option<(u32, File)>,
@@ -115,8 +119,8 @@ impl RaftLog {
     /// Appends entries with one write and one flush.
     ///
     /// # Errors
-    /// [`StorageError::LogGap`] when they do not follow the log: the last entry, or else the last
-    /// one purged. An empty log that was never purged takes any first index.
+    /// [`StorageError::LogGap`] if the entries do not directly follow the last entry, or the last
+    /// purged one if the log is empty. An empty log that was never purged accepts any first index.
     pub fn append(&self, entries: &[LogRecord]) -> Result<(), StorageError> {
         let Some(first) = entries.first() else { return Ok(()) };
         let mut writer = self.inner.writer.lock();
@@ -136,8 +140,8 @@ impl RaftLog {
         fail::fail_point!("log-append-before-commit", |_| Err(StorageError::Injected {
             point: "log-append-before-commit"
         }));
-        let marks = self.inner.marks();
-        let frame = Frame { action: Action::WriteFrom(from), marks, entries: infos };
+        let metadata = self.inner.marks();
+        let frame = Frame { action: Action::WriteFrom(from), marks: metadata, entries: infos };
         self.inner.write(&mut writer, frame, entries)
     }
 
@@ -148,22 +152,22 @@ impl RaftLog {
         range: Range<u64>,
         bytes_max: usize,
     ) -> Result<Vec<LogRecord>, StorageError> {
-        let mut wanted = Vec::new();
+        let mut locations = Vec::new();
         {
             let index = self.inner.index.read();
             let mut bytes = 0;
-            for at in range.start.max(index.range().start)..range.end {
-                let Some(location) = index.get(at) else { break };
+            for entry_index in range.start.max(index.range().start)..range.end {
+                let Some(location) = index.get(entry_index) else { break };
                 bytes += location.info.length as usize;
-                if bytes > bytes_max && !wanted.is_empty() {
+                if bytes > bytes_max && !locations.is_empty() {
                     break;
                 }
-                wanted.push((at, location));
+                locations.push((entry_index, location));
             }
         }
         let mut reader = Reader { log: &self.inner, open: None };
-        let mut records = Vec::with_capacity(wanted.len());
-        for (index, location) in wanted {
+        let mut records = Vec::with_capacity(locations.len());
+        for (index, location) in locations {
             match reader.entry(index, location)? {
                 Some(record) => records.push(record),
                 // The entry was purged concurrently, and so were all earlier ones.
@@ -196,13 +200,13 @@ impl RaftLog {
         Ok(records)
     }
 
-    /// First and last index.
+    /// Returns the indices of the first and the last entry in the log.
     pub fn bounds(&self) -> Result<LogBounds, StorageError> {
         Ok(self.inner.index.read().bounds())
     }
 
-    /// Bytes of all entries. The files take about 60 bytes more for each write, and up to one file
-    /// of purged entries.
+    /// Returns the total size of all entries in bytes. The files take about 60 bytes more for each
+    /// write, and up to one file of purged entries.
     pub fn size_bytes(&self) -> u64 {
         self.inner.index.read().size_bytes()
     }
@@ -213,7 +217,7 @@ impl RaftLog {
         self.inner.index.read().start_of_last(bytes)
     }
 
-    /// The number of entries, and the bytes of the log's files.
+    /// Returns the number of entries, and the total size of the log's files in bytes.
     pub(crate) fn usage(&self) -> (u64, u64) {
         let folder = &self.inner.folder;
         let length = |number| fs::metadata(folder.file(number)).map_or(0, |file| file.len());
@@ -227,7 +231,7 @@ impl RaftLog {
         self.inner.folder.is_durable
     }
 
-    /// Deletes `index` and everything after it, durably.
+    /// Durably deletes the entry at `index` and all later entries.
     pub fn truncate_from(&self, index: u64) -> Result<(), StorageError> {
         let mut writer = self.inner.writer.lock();
         self.inner.pending.truncate_from(index);
@@ -235,8 +239,8 @@ impl RaftLog {
             return Ok(());
         }
         let action = Action::WriteFrom(index);
-        let marks = self.inner.marks();
-        self.inner.write(&mut writer, Frame { action, marks, entries: Vec::new() }, &[])
+        let metadata = self.inner.marks();
+        self.inner.write(&mut writer, Frame { action, marks: metadata, entries: Vec::new() }, &[])
     }
 
     /// Durably drops all entries up to and including `index`, and stores `purged`, the id of that
@@ -245,18 +249,18 @@ impl RaftLog {
     /// frees the space.
     pub fn purge_to(&self, index: u64, purged: &[u8]) -> Result<(), StorageError> {
         let mut writer = self.inner.writer.lock();
-        let mut marks = self.inner.marks();
-        if marks.purged.as_ref().is_some_and(|(before, _)| *before > index) {
+        let mut metadata = self.inner.marks();
+        if metadata.purged.as_ref().is_some_and(|(before, _)| *before > index) {
             return Ok(());
         }
-        let first_kept = {
+        let first_retained = {
             let entries = self.inner.index.read();
             entries.get(entries.range().start.max(index + 1))
         };
-        marks.first_file =
-            first_kept.map_or_else(|| writer.appender.file_number(), |first| first.place.file);
-        marks.purged = Some((index, Bytes::copy_from_slice(purged)));
-        self.inner.write(&mut writer, Frame { marks, ..Frame::default() }, &[])?;
+        metadata.first_file =
+            first_retained.map_or_else(|| writer.appender.file_number(), |first| first.place.file);
+        metadata.purged = Some((index, Bytes::copy_from_slice(purged)));
+        self.inner.write(&mut writer, Frame { marks: metadata, ..Frame::default() }, &[])?;
         self.end_install(index)
     }
 
@@ -266,7 +270,7 @@ impl RaftLog {
         self.inner.folder.remove_below(first_file)
     }
 
-    /// The id that the last [`Self::purge_to`] was given.
+    /// Returns the encoded id of the last purged entry, as it was passed to [`Self::purge_to`].
     pub fn purged(&self) -> Option<Vec<u8>> {
         self.inner.index.read().marks.purged.as_ref().map(|(_, id)| id.to_vec())
     }
@@ -276,14 +280,14 @@ impl RaftLog {
         self.inner.index.read().marks.purged.as_ref().map(|(index, _)| *index)
     }
 
-    /// Stores the vote, durably.
+    /// Durably stores the encoded Raft vote.
     pub fn save_vote(&self, vote: &[u8]) -> Result<(), StorageError> {
         let mut writer = self.inner.writer.lock();
-        let marks = Marks { vote: Some(Bytes::copy_from_slice(vote)), ..self.inner.marks() };
-        self.inner.write(&mut writer, Frame { marks, ..Frame::default() }, &[])
+        let metadata = Marks { vote: Some(Bytes::copy_from_slice(vote)), ..self.inner.marks() };
+        self.inner.write(&mut writer, Frame { marks: metadata, ..Frame::default() }, &[])
     }
 
-    /// The vote last stored.
+    /// Returns the encoded Raft vote that was last stored.
     pub fn read_vote(&self) -> Option<Vec<u8>> {
         self.inner.index.read().marks.vote.as_deref().map(<[u8]>::to_vec)
     }
@@ -295,17 +299,17 @@ impl RaftLog {
         Ok(())
     }
 
-    /// The committed id last remembered.
+    /// Returns the committed log id that was last passed to [`Self::save_committed`].
     pub fn read_committed(&self) -> Option<Vec<u8>> {
         self.inner.committed.lock().as_deref().map(<[u8]>::to_vec)
     }
 
-    /// Durably stores the index that a member whose log began empty must reach before it takes part
-    /// in elections.
+    /// Durably stores the index that a member whose log started empty must reach before it takes
+    /// part in elections.
     pub fn save_needed(&self, index: u64) -> Result<(), StorageError> {
         let mut writer = self.inner.writer.lock();
-        let marks = Marks { needed: Some(index), ..self.inner.marks() };
-        self.inner.write(&mut writer, Frame { marks, ..Frame::default() }, &[])
+        let metadata = Marks { needed: Some(index), ..self.inner.marks() };
+        self.inner.write(&mut writer, Frame { marks: metadata, ..Frame::default() }, &[])
     }
 
     /// Returns the index stored by [`Self::save_needed`].
@@ -315,7 +319,7 @@ impl RaftLog {
 }
 
 impl Inner {
-    /// The marks for the next frame.
+    /// Returns the metadata for the next frame, with the latest committed log id.
     fn marks(&self) -> Marks {
         let committed = self.committed.lock().clone();
         Marks { committed, ..self.index.read().marks.clone() }
@@ -327,8 +331,8 @@ impl Inner {
         frame: Frame,
         entries: &[LogRecord],
     ) -> Result<(), StorageError> {
-        let place = writer.appender.append(&frame, entries.iter().map(|entry| &entry.bytes[..]));
-        let written = place.map(|place| self.index.write().apply(frame, place));
+        let position = writer.appender.append(&frame, entries.iter().map(|entry| &entry.bytes[..]));
+        let written = position.map(|position| self.index.write().apply(frame, position));
         writer.has_written |= written.is_ok();
         self.pending.record_write(written.as_ref().is_err_and(StorageError::is_full));
         written
@@ -362,7 +366,7 @@ impl Drop for Inner {
 }
 
 impl Reader<'_> {
-    /// Reads and checks an entry; `None` if its file was purged meanwhile.
+    /// Reads an entry and verifies its checksum. Returns `None` if its file was purged meanwhile.
     fn entry(&mut self, index: u64, location: Location) -> Result<Option<LogRecord>, StorageError> {
         let Some(bytes) = self.bytes(location, location.info.length)? else { return Ok(None) };
         let got = entry_checksum(index, &bytes);
@@ -376,7 +380,7 @@ impl Reader<'_> {
         Ok(Some(LogRecord { index, bytes: bytes.into() }))
     }
 
-    /// The first `length` bytes of an entry; `None` if its file was purged meanwhile.
+    /// Reads the first `length` bytes of an entry. Returns `None` if its file was purged meanwhile.
     fn bytes(&mut self, location: Location, length: u32) -> Result<Option<Vec<u8>>, StorageError> {
         let number = location.place.file;
         let folder = &self.log.folder;

@@ -5,3 +5,6 @@ pub(crate) mod env;
 mod meta_pages;
 pub(crate) mod plain;
 pub(crate) mod prefetch;
+
+/// MDBX page size. It is fixed, so that a data directory can move between machines.
+const PAGE_BYTES: usize = 4096;

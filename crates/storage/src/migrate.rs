@@ -22,7 +22,7 @@ use crate::{
     datadir::{self, DataDir},
 };
 
-/// The number of progress lines that a step logs at most, after its first.
+/// Maximum number of progress lines that a migration step logs after its first.
 const PROGRESS_LINES_MAX: u64 = 50;
 
 /// Deletes the trie checkpoint and the unfinished snapshot files of earlier releases.
@@ -41,7 +41,7 @@ fn explain_full_disk(error: StorageError, needed: u64) -> StorageError {
     }
 }
 
-/// Logs the progress of one step.
+/// Logs the progress of one migration step.
 struct Progress {
     text: &'static str,
     total: u64,

@@ -7,6 +7,7 @@ pub(crate) mod database;
 pub(crate) mod evidence;
 pub(crate) mod fork;
 pub(crate) mod genesis;
+mod hashed_diffs;
 pub(crate) mod head_changes;
 mod inherited;
 pub(crate) mod maintenance;
@@ -16,7 +17,9 @@ pub(crate) mod retirement;
 pub(crate) mod staging;
 pub mod transfer;
 pub(crate) mod trie;
+mod trie_table;
 pub(crate) mod unwind;
+mod unwind_tracker;
 pub(crate) mod view;
 
 use crate::{
@@ -49,8 +52,8 @@ use std::{path::Path, sync::Arc};
 ///
 /// # Errors
 /// [`StorageError::AnotherGenesis`] when the directory holds another chain,
-/// [`StorageError::AnotherMember`] when it is another member's, [`StorageError::Locked`] when a
-/// process has it open.
+/// [`StorageError::AnotherMember`] when it belongs to another member, [`StorageError::Locked`] when
+/// a process has it open.
 pub fn init(
     datadir: &Path,
     genesis: &ClusterGenesis,
@@ -60,29 +63,29 @@ pub fn init(
     let dir = DataDir::new(datadir);
     retirement::resume(&dir, StoreOptions::default())?;
     if dir.has_genesis() {
-        let there =
+        let stored =
             stored_rules(&dir, &open_chain(&dir, &dir.current()?, StoreOptions::default())?)?;
-        if there.hash() != genesis.hash() {
-            return Err(dir.another_genesis(there.hash(), genesis.hash()));
+        if stored.hash() != genesis.hash() {
+            return Err(dir.another_genesis(stored.hash(), genesis.hash()));
         }
-        let there = dir.read_identity()?;
+        let stored = dir.read_identity()?;
         let datadir = datadir.to_owned();
-        let got = node_number(there.node_id);
+        let got = node_number(stored.node_id);
         let expected = node_number(identity.node_id);
         if got != expected {
             return Err(StorageError::AnotherMember { datadir, got, expected });
         }
-        if there.cluster_id != identity.cluster_id {
+        if stored.cluster_id != identity.cluster_id {
             return Err(StorageError::AnotherCluster { datadir });
         }
         return Ok(());
     }
-    let built = dir.begin_init()?;
-    Database::create(&built.generation(0), genesis, StoreOptions::default())?;
-    built.write_genesis(genesis)?;
-    built.bind(identity, genesis)?;
+    let init_dir = dir.begin_init()?;
+    Database::create(&init_dir.generation(0), genesis, StoreOptions::default())?;
+    init_dir.write_genesis(genesis)?;
+    init_dir.bind(identity, genesis)?;
     // The genesis must read back unchanged, or the directory could never be opened.
-    if built.read_rules(genesis.header.state_root)?.hash() != genesis.hash() {
+    if init_dir.read_rules(genesis.header.state_root)?.hash() != genesis.hash() {
         return Err(StorageError::corrupt(
             "genesis.json",
             "the stored genesis file does not reproduce the genesis hash",
@@ -95,7 +98,8 @@ pub fn init(
     dir.adopt_init()
 }
 
-/// The genesis of a directory without its accounts, whose root is given. Takes no lock.
+/// Reads a data directory's genesis without parsing its accounts, whose root the caller passes as
+/// `state_root`. Does not lock the directory.
 pub fn read_rules(datadir: &Path, state_root: B256) -> Result<ClusterGenesis, StorageError> {
     DataDir::new(datadir).read_rules(state_root)
 }
@@ -105,27 +109,30 @@ pub fn read_identity(datadir: &Path) -> Result<Identity, StorageError> {
     DataDir::new(datadir).read_identity()
 }
 
-/// Whether a directory holds a chain. Takes no lock.
+/// Returns whether a data directory holds a chain. Does not lock the directory.
 pub fn has_chain(datadir: &Path) -> bool {
     DataDir::new(datadir).has_genesis()
 }
 
-/// The genesis of the chain that a directory holds; `None` where there is no chain. Takes no lock.
+/// Reads a data directory's genesis, or returns `None` if it holds no chain. Does not lock the
+/// directory.
 pub fn read_genesis(datadir: &Path) -> Result<Option<ClusterGenesis>, StorageError> {
     DataDir::new(datadir).read_genesis()
 }
 
-/// An open data directory. A handle: clones share one store. All methods may be called from any
-/// thread; [`Self::apply`] and [`Self::install`] only by the one that runs the state machine.
+/// A handle to an open data directory, with its Raft log, blocks and state. Clones share one store.
+/// Methods may be called from any thread, except that only the state machine's thread may call
+/// [`Self::apply`] and [`Self::install`].
 #[derive(Clone, Debug)]
 pub struct Store {
     inner: Arc<Inner>,
 }
 
+/// The state that all clones of a [`Store`] share.
 #[derive(Debug)]
 pub(crate) struct Inner {
     pub(crate) dir: DataDir,
-    /// Replaced by [`Store::restart`].
+    /// The chain's genesis, without its accounts. [`Store::restart`] replaces it.
     genesis: RwLock<Arc<ClusterGenesis>>,
     identity: Identity,
     options: StoreOptions,
@@ -133,19 +140,19 @@ pub(crate) struct Inner {
     /// The state machine's current settings.
     settings: RwLock<Arc<Settings>>,
     development: RwLock<Arc<Development>>,
-    /// Replaced by [`Store::install`].
+    /// The database of the generation in use. [`Store::install`] replaces it.
     database: RwLock<Arc<Database>>,
     lock: Arc<DirLock>,
     head_changes: HeadChanges,
 }
 
 impl Store {
-    /// Opens with default options.
+    /// Opens a data directory with the default options.
     pub fn open(datadir: &Path) -> Result<Self, StorageError> {
         Self::open_with(datadir, StoreOptions::default())
     }
 
-    /// Locks the directory and recovers from an interrupted process.
+    /// Locks and opens a data directory, and recovers from any interrupted write.
     ///
     /// # Errors
     /// [`StorageError::Locked`] while another process (or another store of this one) has it open.
@@ -200,23 +207,24 @@ impl Store {
         Ok(Self { inner: Arc::new(inner) })
     }
 
-    /// The chain's genesis, without its accounts. Its rules know the first block after proof of
-    /// work, if it was there at the start.
+    /// Returns the chain's genesis, without its accounts. Its chain spec includes the merge block
+    /// if that block existed when the store was opened.
     pub fn genesis(&self) -> Arc<ClusterGenesis> {
         self.inner.genesis.read().clone()
     }
 
-    /// The settings that the members of the cluster agree on, as of [`Self::applied`].
+    /// Returns the cluster's replicated settings as of [`Self::applied`].
     pub fn settings(&self) -> Arc<Settings> {
         self.inner.settings.read().clone()
     }
 
-    /// Returns the development state as of [`Self::applied`]. It is empty on a production chain.
+    /// Returns the state that test methods have set on a development chain, as of
+    /// [`Self::applied`]. It is empty on a production chain.
     pub fn development(&self) -> Arc<Development> {
         self.inner.development.read().clone()
     }
 
-    /// The identity of the directory.
+    /// Returns the cluster id and node id that the data directory belongs to.
     pub fn identity(&self) -> &Identity {
         &self.inner.identity
     }
@@ -224,7 +232,7 @@ impl Store {
     /// Changes the node id, so that the directory belongs to a new member.
     ///
     /// # Panics
-    /// When the store has been cloned: others may have read the old id.
+    /// If the store has been cloned, because other handles may have read the old id.
     pub fn set_node_id(&mut self, node_id: NodeId) -> Result<(), StorageError> {
         let inner =
             Arc::get_mut(&mut self.inner).expect("the id is set before the store is shared");
@@ -234,14 +242,14 @@ impl Store {
         Ok(())
     }
 
-    /// Bytes that can still be written to the disk of the Raft log and to that of the state; they
-    /// may be one disk.
+    /// Returns the free bytes on the Raft log's disk and on the state's disk, each with a label.
+    /// Both may be the same disk.
     pub fn free_disk_bytes(&self) -> Result<[(&'static str, u64); 2], StorageError> {
         let state = free_disk_bytes(&self.database().generation.root)?;
         Ok([("log", free_disk_bytes(&self.inner.dir.log())?), ("state", state)])
     }
 
-    /// The Raft log.
+    /// Returns a handle to the Raft log.
     pub fn raft_log(&self) -> RaftLog {
         self.inner.log.clone()
     }
@@ -252,7 +260,7 @@ impl Store {
         migrate::snapshot::remove_outdated(self.dir(), self.inner.log.bounds()?.first.unwrap_or(0))
     }
 
-    /// The position of the state machine in memory.
+    /// Returns the position of the last applied log entry, which may not be persisted yet.
     pub fn applied(&self) -> AppliedPosition {
         self.database().live.read().applied.clone()
     }
@@ -262,15 +270,17 @@ impl Store {
         self.database().live.read().applied.position.map(|position| position.index)
     }
 
-    /// The stored pool as of [`Self::persisted`], sorted by id. For the start.
+    /// Returns the stored transaction pool as of [`Self::persisted`], sorted by id. It is used to
+    /// load the pool at startup.
     pub fn pool_records(&self) -> Result<Vec<PoolRecord>, StorageError> {
         self.database().chain.pool()
     }
 
-    /// Moves the state machine: visible at once, on disk with a later [`Self::persist`].
+    /// Applies one step of the state machine. It is visible to readers immediately, and is written
+    /// to disk by a later [`Self::persist`].
     ///
     /// # Panics
-    /// When the block does not follow the head, its diff is not sorted, or the settings are none.
+    /// If the block does not follow the head, its diff is not sorted, or the settings are invalid.
     pub fn apply(&self, step: AppliedStep) {
         let settings = step.settings.clone();
         let development = step.development.clone();
@@ -296,7 +306,7 @@ impl Store {
     /// afterwards.
     ///
     /// # Errors
-    /// [`StorageError::Unwind`] when the history does not reach so far, or there is no such block.
+    /// [`StorageError::Unwind`] if block `to` does not exist or is older than the retained history.
     pub fn unwind(&self, to: u64, step: AppliedStep) -> Result<(), StorageError> {
         let development = step.development.clone();
         self.database_with_log().unwind(to, step)?;
@@ -324,7 +334,8 @@ impl Store {
         self.database().persist_blocks()
     }
 
-    /// The position that is synced to disk. The Raft log may be purged up to here.
+    /// Returns the last applied position that is synced to disk. The Raft log may be purged up to
+    /// it.
     pub fn persisted(&self) -> AppliedPosition {
         self.database().durable.read().applied.clone()
     }
@@ -334,8 +345,8 @@ impl Store {
         *self.database().chain.finality.lock()
     }
 
-    /// Sets [`Self::finality`]. By the thread that calls [`Self::apply`] alone, before the step
-    /// that belongs to it.
+    /// Sets the safe and finalized blocks. Only the thread that calls [`Self::apply`] may call
+    /// this, before it applies the corresponding step.
     pub fn set_finality(&self, finality: Finality) {
         *self.database().chain.finality.lock() = finality;
     }
@@ -346,8 +357,9 @@ impl Store {
         self.inner.head_changes.begin(self.head_number())
     }
 
-    /// A read for clients: it waits while the head changes in several steps, and runs again if it
-    /// began before that. It must have no effect of its own.
+    /// Runs `read` so that it does not observe a multi-step change of the head, such as a reorg. It
+    /// waits for a change in progress, and retries if one overlapped the read, so `read` must have
+    /// no side effects.
     pub fn read_stable<T>(&self, read: impl Fn() -> T) -> T {
         self.inner.head_changes.read_stable(read)
     }
@@ -357,13 +369,13 @@ impl Store {
         self.inner.head_changes.try_read_stable(read)
     }
 
-    /// Height of the last block for clients: while the head changes in several steps, of the one
-    /// before. It never waits.
+    /// Returns the head block number to report to clients, without waiting. During a multi-step
+    /// change of the head, it is the number from before the change.
     pub fn settled_head_number(&self) -> u64 {
         self.inner.head_changes.head_before().unwrap_or_else(|| self.head_number())
     }
 
-    /// The last block.
+    /// Returns the header of the head block.
     pub fn head(&self) -> Sealed<Header> {
         Sealed::clone(&self.shared_head())
     }
@@ -378,12 +390,12 @@ impl Store {
         self.database().live.read().head.number
     }
 
-    /// The oldest block whose state can be read.
+    /// Returns the number of the oldest block whose state can be read.
     pub fn oldest_state(&self) -> u64 {
         self.database().oldest_state()
     }
 
-    /// Blocks behind the head whose state is kept.
+    /// Returns the configured number of blocks below the head whose state is retained.
     pub fn history_blocks(&self) -> u64 {
         self.database().options.history_blocks
     }
@@ -393,12 +405,14 @@ impl Store {
     /// # Errors
     /// [`StateError::UnknownBlock`] above the head, [`StateError::Pruned`] below the history.
     pub fn view(&self, number: u64) -> Result<StateView, StateError> {
-        let edits = self.inner.development.read().edits_on(number).map(|e| e.index.clone());
+        let edits = self.inner.development.read().edits_on(number).map(|edits| edits.index.clone());
         self.view_with(number, edits)
     }
 
-    /// The state whose root is in a block's header, with other changes on top of it, or none.
-    /// Errors as of [`Self::view`].
+    /// Returns the state that a block's header commits to, with `edits` applied on top if given.
+    ///
+    /// # Errors
+    /// The same as [`Self::view`].
     pub fn view_with(
         &self,
         number: u64,
@@ -407,17 +421,17 @@ impl Store {
         StateView::new(self.database(), number, edits)
     }
 
-    /// A block's header.
+    /// Returns the header of a block, or `None` above the head.
     pub fn header(&self, number: u64) -> Result<Option<Sealed<Header>>, StorageError> {
         self.database().header(number)
     }
 
-    /// The number of the block with a hash.
+    /// Returns the number of the block with this hash.
     pub fn number_of(&self, hash: &B256) -> Result<Option<u64>, StorageError> {
         self.database().number_of(hash)
     }
 
-    /// A whole block; `None` above the head.
+    /// Returns a block with its transactions and receipts, or `None` above the head.
     ///
     /// # Errors
     /// [`StorageError::BlockPruned`] below [`Self::first_block`].
@@ -425,14 +439,14 @@ impl Store {
         self.database().block(number)
     }
 
-    /// The block access list of a block, RLP (EIP-7928). `None` before Amsterdam, of a block that
-    /// came without one, and of one more than
-    /// [`blockraft_primitives::limits::ACCESS_LIST_BLOCK_COUNT`] blocks back.
+    /// Returns the RLP-encoded block access list (EIP-7928) of a block. Returns `None` before
+    /// Amsterdam, for a block that was imported without one, and for a block more than
+    /// [`blockraft_primitives::limits::ACCESS_LIST_BLOCK_COUNT`] blocks below the head.
     pub fn access_list(&self, number: u64) -> Result<Option<Bytes>, StorageError> {
         self.database().access_list(number)
     }
 
-    /// The block and index of a transaction.
+    /// Returns the block number and index of the transaction with this hash.
     pub fn transaction(&self, hash: &B256) -> Result<Option<TransactionLocation>, StorageError> {
         self.database().transaction(hash)
     }
@@ -477,8 +491,8 @@ impl Store {
         Ok(state)
     }
 
-    /// Returns up to `most` slots of an account after a persisted block, in hash order starting at
-    /// `from`.
+    /// Returns up to `count_max` slots of an account after a persisted block, in hash order
+    /// starting at `from`.
     ///
     /// # Errors
     /// [`StateError::Pruned`] below the history.
@@ -487,10 +501,10 @@ impl Store {
         address: &Address,
         from: &B256,
         number: u64,
-        most: usize,
+        count_max: usize,
     ) -> Result<Vec<NamedSlot>, StateError> {
         let account = hash_address(address);
-        self.database().shard(&account).slots_at(&account, from, number, most)
+        self.database().shard(&account).slots_at(&account, from, number, count_max)
     }
 
     /// Like [`Self::slots_at`], but returns accounts in the order of their hashed addresses.
@@ -498,17 +512,17 @@ impl Store {
         &self,
         from: &B256,
         number: u64,
-        most: usize,
+        count_max: usize,
     ) -> Result<Vec<NamedAccount>, StateError> {
         let database = self.database();
         let mut found = Vec::new();
         for shard in &database.shards[shard_of(from, database.shards.len())..] {
-            shard.accounts_at(from, number, most, &mut found)?;
+            shard.accounts_at(from, number, count_max, &mut found)?;
         }
         Ok(found)
     }
 
-    /// A code by its keccak256; `None` where no contract has had it.
+    /// Returns the bytecode with this hash, or `None` if no contract has ever had it.
     pub fn code(&self, hash: &B256) -> Result<Option<Bytes>, StateError> {
         self.database().known_code(hash)
     }
@@ -528,7 +542,7 @@ impl Store {
         damage
     }
 
-    /// The shard that holds a partition.
+    /// Returns the index of the shard that holds a partition.
     pub fn shard_of(&self, partition: u8) -> usize {
         let mut hashed = B256::ZERO;
         hashed[0] = partition;
@@ -544,8 +558,8 @@ impl Store {
     pub fn disk_space(&self) -> Result<DiskSpace, StorageError> {
         let generation = &self.database().generation;
         let mut fullest = disk_space(&self.inner.dir.log())?;
-        for place in [generation.chain(), generation.shard(0)] {
-            let space = disk_space(&place)?;
+        for path in [generation.chain(), generation.shard(0)] {
+            let space = disk_space(&path)?;
             if space.free < fullest.free {
                 fullest = space;
             }
@@ -553,7 +567,7 @@ impl Store {
         Ok(fullest)
     }
 
-    /// The last block that is on disk.
+    /// Returns the number of the last persisted block.
     pub fn persisted_head(&self) -> u64 {
         self.database().durable.read().head.0
     }

@@ -1,11 +1,11 @@
 //! Every table on disk: its name, key, value, and why it is there.
 //!
 //! Numbers in keys are big-endian, so that key order is number order. `hashed` means keccak256.
-//! A change of any of these bytes changes the directory's format, see `log/format.rs`.
+//! A change of any of these bytes changes the directory's format, see `log/format_version.rs`.
 //!
 //! | environment | files | durability |
 //! |---|---|---|
-//! | log | `log/mdbx.dat` | holds only the directory's format; the log is in files beside it, see `log/frame.rs` |
+//! | log | `log/mdbx.dat` | holds only the directory's format; for the log, see `log/frame.rs` |
 //! | chain | `chain/` | synced by `persist`, after the shards |
 //! | state shards | `state-00/` .. | written unsynced, synced before the chain is |
 
@@ -14,34 +14,34 @@ use serde::Serialize;
 /// The version in the chain's `state` record and in each shard's marker, which snapshots carry too.
 pub(crate) const FORMAT_VERSION: u32 = 3;
 
-/// Sizes of one table.
+/// The number of records and the size of one table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct TableSizes {
     /// The table's name, as defined in this file.
     pub name: &'static str,
-    /// Records.
+    /// The number of records in the table.
     pub entries: u64,
-    /// Bytes of its pages.
+    /// The total size of the table's pages in bytes.
     pub bytes: u64,
 }
 
-/// A table of one of the environments.
+/// The definition of a table in one of the MDBX environments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Table {
-    /// MDBX name.
+    /// The table's name in MDBX.
     pub(crate) name: &'static str,
-    /// Place in its environment's list.
+    /// The table's position in its environment's list of tables.
     pub(crate) slot: usize,
 }
 
 // The environment in the log's folder.
 
-/// `index (8)` -> `crc32c of index and entry (4), entry`. The log of format 3; empty after the
-/// migration.
+/// The Raft log of format 3, which is empty after the migration: `index (8)` ->
+/// `crc32c of index and entry (4), entry`.
 pub(crate) const LOG_ENTRIES: Table = Table { name: "entries", slot: 0 };
-/// `version` -> the directory's format (4). In format 3 also the log's marks: `vote`, `committed`,
-/// `purged`, `needed`.
+/// The metadata in the log's folder: `version` -> the directory's format (4). In format 3 also the
+/// log's marks: `vote`, `committed`, `purged`, `needed`.
 pub(crate) const LOG_META: Table = Table { name: "meta", slot: 1 };
 
 /// Tables of the log environment.
@@ -50,48 +50,49 @@ pub(crate) const LOG_TABLES: &[Table] = &[LOG_ENTRIES, LOG_META];
 // The chain. The first six tables are those of format 3, which only `migrate/` reads and then
 // empties.
 
-/// `block (8)` -> `hash (32), header RLP`.
+/// The headers of format 3: `block (8)` -> `hash (32), header RLP`.
 pub(crate) const HEADERS: Table = Table { name: "headers", slot: 0 };
-/// `block (8)` -> the body, see `body.rs`.
+/// The block bodies of format 3: `block (8)` -> the body, see `body.rs`.
 pub(crate) const BODIES: Table = Table { name: "bodies", slot: 1 };
-/// `block (8)` -> the receipts, as `encode_receipts` has them.
+/// The receipts of format 3: `block (8)` -> the output of `encode_receipts`.
 pub(crate) const RECEIPTS: Table = Table { name: "receipts", slot: 2 };
-/// `block hash (32)` -> `block (8)`.
+/// The block hash index of format 3: `block hash (32)` -> `block (8)`.
 pub(crate) const BLOCK_HASHES: Table = Table { name: "block_hashes", slot: 3 };
-/// `transaction hash (32)` -> `block (8), index (4)`.
+/// The transaction index of format 3: `transaction hash (32)` -> `block (8), index (4)`.
 pub(crate) const TRANSACTIONS: Table = Table { name: "transactions", slot: 4 };
-/// `section (4), fingerprint (8), block within section (2)` -> nothing. Not read.
+/// The event log index of format 3, which is never read:
+/// `section (4), fingerprint (8), block within section (2)` -> nothing.
 pub(crate) const LOG_INDEX: Table = Table { name: "log_index", slot: 5 };
-/// `admission id (8)` -> pool record. The replicated pool at the applied position.
+/// The replicated pool at the applied position: `admission id (8)` -> pool record.
 pub(crate) const POOL: Table = Table { name: "pool", slot: 6 };
-/// `state` -> the chain's progress, see `chain::ChainMeta`. Written in the same transaction as the
-/// data that it describes. `settings` -> the settings changed through the log, as JSON
-/// (`SettingsRecord`); absent if there are none. `finality` -> `safe (32), finalized (32)`: the
-/// blocks that a consensus client last set; absent if it set none. `development` -> the development
-/// state (`Development`); absent on a production chain.
+/// The chain's metadata. `state` -> the chain's progress, see `chain::ChainMeta`. Written in the
+/// same transaction as the data that it describes. `settings` -> the settings changed through the
+/// log, as JSON (`SettingsRecord`); absent if there are none. `finality` ->
+/// `safe (32), finalized (32)`: the blocks that a consensus client last set; absent if it set none.
+/// `development` -> the development state (`Development`); absent on a production chain.
 pub(crate) const CHAIN_META: Table = Table { name: "meta", slot: 7 };
 
-/// `block (8)` -> block access list, RLP, for recent blocks from Amsterdam on.
+/// The block access lists of recent blocks, from Amsterdam on: `block (8)` -> RLP.
 pub(crate) const ACCESS_LISTS: Table = Table { name: "access_lists", slot: 8 };
 
-/// `block (8), part (1)` -> `bytes, crc32c of key and bytes (4)`. Block 0 and the blocks that are
-/// not sealed yet. Parts:
+/// Block 0 and the blocks that are not in a segment yet: `block (8), part (1)` ->
+/// `bytes, crc32c of key and bytes (4)`. The parts are:
 /// 0. `hash (32), header RLP`. The hash is kept so that it is not computed again.
 /// 1. The transactions with their senders, the ommers, and from Shanghai on the withdrawals. See
 ///    `body.rs`.
-/// 2. The receipts, as `encode_receipts` has them; then the index keys (6 each) of the accounts
+/// 2. The output of `encode_receipts`; then the index keys (6 each) of the accounts
 ///    that only code has changed.
-/// 3. All index keys of the block (6 each), from which a start fills the index in memory.
+/// 3. All index keys of the block (6 each), from which the in-memory index is loaded at startup.
 pub(crate) const BLOCKS: Table = Table { name: "blocks", slot: 9 };
-/// `last block (8)` -> `postcard of catalog::Listed, crc32c (4)`. The segment files in
-/// `chain/segments/`.
+/// The catalog of the segment files in `chain/segments/`: `last block (8)` ->
+/// `postcard of catalog::Listed, crc32c (4)`.
 pub(crate) const SEGMENTS: Table = Table { name: "segment_list", slot: 10 };
-/// `extent` -> which blocks lie where; `runs` -> the files of the index; `head` -> a copy of the
-/// last header. Each with a checksum, see `catalog.rs`.
+/// The metadata of block storage: `extent` -> the block ranges by location; `runs` -> the files of
+/// the index; `head` -> a copy of the last header. Each with a checksum, see `catalog.rs`.
 pub(crate) const BLOCK_META: Table = Table { name: "block_meta", slot: 11 };
 
-/// `key (32)` -> `bytes, crc32c of key and bytes (4)`. The base values of a fork that the log has
-/// brought, see `base_values.rs`.
+/// A fork's base values that were replicated through the log: `key (32)` ->
+/// `bytes, crc32c of key and bytes (4)`. See `base_values.rs`.
 pub(crate) const BASE_VALUES: Table = Table { name: "base_values", slot: 12 };
 
 /// Tables of the chain environment.
@@ -113,32 +114,36 @@ pub(crate) const CHAIN_TABLES: &[Table] = &[
 
 // A state shard.
 
-/// `hashed address (32)` -> `address (20), account RLP, history index`. The address is kept for
-/// dumps and for reverse diffs; storing it here is smaller than a table of its own. The history
-/// index says at which blocks the key changed, see `history_index.rs`. A *tombstone* has `[0]` for
-/// the account: it was removed within the history.
+/// The accounts of the flat state: `hashed address (32)` ->
+/// `address (20), account RLP, history index`. The address is kept for dumps and for reverse diffs;
+/// storing it here is smaller than a table of its own. The history index says at which blocks the
+/// key changed, see `history_index.rs`. A *tombstone* has `[0]` for the account: it was removed
+/// within the history.
 pub(crate) const ACCOUNTS: Table = Table { name: "accounts", slot: 0 };
-/// `hashed address (32), hashed slot (32)` -> `length of slot (1), slot, length of value (1),
-/// value, history index`, numbers without leading zeros. A tombstone has the value zero.
+/// The storage slots of the flat state: `hashed address (32), hashed slot (32)` -> `length of slot
+/// (1), slot, length of value (1), value, history index`, numbers without leading zeros. A
+/// tombstone has the value zero.
 pub(crate) const STORAGE: Table = Table { name: "storage", slot: 1 };
-/// `code hash (32)` -> code. In the shard of the code hash, since it is read by it alone.
+/// Contract code: `code hash (32)` -> code. It is stored in the shard of its hash, because it is
+/// looked up only by hash.
 pub(crate) const CODES: Table = Table { name: "codes", slot: 2 };
-/// `block (8), highest key in the chunk (32 or 64)` -> `crc32c (4), records`: what keys held before
-/// the block, in key order, see `reverse.rs`. Only ever appended to and cut at its ends. A key's
-/// history index leads to the block; the chunk with the key in it is the first at or after block
-/// and key.
+/// The values of keys before each block, in key order:
+/// `block (8), highest key in the chunk (32 or 64)` -> `crc32c (4), records`. See
+/// `reverse_diff.rs`. The table is only appended to and truncated at its ends. A key's history
+/// index leads to the block; the chunk with the key in it is the first at or after block and key.
 pub(crate) const REVERSE_DIFFS: Table = Table { name: "reverse_diffs", slot: 3 };
-/// `block (8), key (32 or 64)` -> nothing: the block removed the key. When the block leaves the
-/// history, a tombstone that has seen no change since goes with it.
+/// The keys that each block removed: `block (8), key (32 or 64)` -> nothing. When the block is
+/// pruned from the history, the key's tombstone is deleted too, unless the key has changed since.
 pub(crate) const REMOVALS: Table = Table { name: "removals", slot: 4 };
-/// `marker` -> `version (4), shard (1), shards (1), block (8), block hash (32), oldest (8)`: the
-/// block that this shard is at and the oldest one that it can still show.
+/// A shard's metadata: `marker` -> `version (4), shard (1), shards (1), block (8), block hash (32),
+/// oldest (8)`, which gives the shard's latest block and the oldest block whose state it can still
+/// serve.
 pub(crate) const SHARD_META: Table = Table { name: "meta", slot: 5 };
 
 /// The upper levels of the state trie: a cache that is rebuilt when in doubt, see
-/// `state/shard/trie.rs`. `path, one nibble a byte (2 to 127)` -> record of the trie crate. The
-/// paths of a storage trie follow the 64 nibbles of its account. `0xfe, key (32 or 64)` -> nothing:
-/// the records above this key are stale. `0xff, partition (1)` ->
+/// `state/shard/trie_table.rs`. `path, one nibble a byte (2 to 127)` -> record of the trie crate.
+/// The paths of a storage trie follow the 64 nibbles of its account. `0xfe, key (32 or 64)` ->
+/// nothing: the records above this key are stale. `0xff, partition (1)` ->
 /// `block (8), sum of the records' crc32c (4), crc32c (4)`: the partition's marker.
 pub(crate) const TRIE: Table = Table { name: "trie", slot: 6 };
 

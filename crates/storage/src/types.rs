@@ -9,22 +9,23 @@ use serde::{Deserialize, Serialize};
 /// The identity of a data directory. Written once by [`crate::init`], never changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
-    /// The cluster: a node of another cluster is refused by its peers.
+    /// The id of the cluster. Members refuse a peer with another cluster id.
     pub cluster_id: B256,
     /// The id of this node in the cluster.
     pub node_id: NodeId,
 }
 
-/// Options of a store.
+/// The retention, size and durability options with which a store is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoreOptions {
-    /// How many blocks below the head keep a readable state; `u64::MAX` keeps all of them.
+    /// The number of blocks below the head whose state remains readable; `u64::MAX` retains all
+    /// history.
     pub history_blocks: u64,
-    /// How many of the last blocks are kept, with their receipts; `u64::MAX` keeps all. A block
-    /// whose state is kept stays.
+    /// The number of latest blocks that are retained with their receipts; `u64::MAX` retains all. A
+    /// block whose state is retained is never pruned.
     pub blocks_kept: u64,
-    /// Address space, and so the largest size, of each MDBX environment, bytes; no more than its
-    /// disk has, but for small disks.
+    /// The maximum size in bytes of each MDBX environment's memory map, and so of its file. The map
+    /// is also limited to the size of the disk, except on small disks.
     pub map_bytes_max: usize,
     /// Whether writes to the log, chain and state are synced to disk. If not, the directory
     /// survives a killed process but not a machine crash, which suits a chain that lives only as
@@ -43,23 +44,23 @@ impl Default for StoreOptions {
     }
 }
 
-/// The applied steps that are not yet on disk.
+/// The amount of applied data that is not yet persisted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Backlog {
-    /// Blocks.
+    /// The number of blocks that are not yet persisted.
     pub blocks: usize,
-    /// Changed accounts and slots in them.
+    /// The number of accounts and slots that the unpersisted blocks changed.
     pub keys: usize,
 }
 
 /// The result of [`crate::Store::persist`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PersistReport {
-    /// The persisted position.
+    /// The applied log position that is now on disk.
     pub applied: AppliedPosition,
-    /// Blocks written by this call.
+    /// The number of blocks that this call wrote.
     pub blocks: usize,
-    /// Changed accounts and slots in them, before coalescing.
+    /// The number of accounts and slots that the written blocks changed, before coalescing.
     pub keys: usize,
 }
 
@@ -68,38 +69,38 @@ pub struct PersistReport {
 pub struct TransactionLocation {
     /// Block number.
     pub block: u64,
-    /// Place within the block, from 0.
+    /// The transaction's index in its block.
     pub index: usize,
 }
 
 /// The filter of `eth_getLogs`. An empty list matches everything.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogQuery {
-    /// First block.
+    /// The first block of the searched range.
     pub from: u64,
-    /// Last block, inclusive.
+    /// The last block of the searched range, inclusive.
     pub to: u64,
-    /// The log's address is one of these.
+    /// The accepted addresses of the contract that emitted a log.
     pub addresses: Vec<Address>,
-    /// The topic at each position is one of these.
+    /// The accepted topics at each position.
     pub topics: [Vec<B256>; 4],
 }
 
 /// One entry of the Raft log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogRecord {
-    /// Log index.
+    /// The entry's index in the Raft log.
     pub index: u64,
-    /// The entry, opaque here.
+    /// The encoded entry, which this crate does not interpret.
     pub bytes: Bytes,
 }
 
-/// Which entries the Raft log holds; both `None` when it holds none.
+/// The range of entries in the Raft log. Both bounds are `None` if the log is empty.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogBounds {
-    /// Lowest index.
+    /// The index of the first entry in the log.
     pub first: Option<u64>,
-    /// Highest index.
+    /// The index of the last entry in the log.
     pub last: Option<u64>,
 }
 
@@ -109,9 +110,9 @@ pub(crate) type PoolEffect<'a> = (AdmissionId, Option<&'a PoolRecord>);
 /// A non-empty slot with the preimage of its hashed key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NamedSlot {
-    /// keccak256 of the slot: the order of slots.
+    /// keccak256 of the slot's number, by which slots are sorted.
     pub hash: B256,
-    /// The slot.
+    /// The storage slot's number.
     pub slot: U256,
     /// The slot's value, which is never zero.
     pub value: U256,
@@ -120,11 +121,11 @@ pub struct NamedSlot {
 /// An account with the preimage of its hashed address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NamedAccount {
-    /// keccak256 of the address: the order of accounts.
+    /// keccak256 of the address, by which accounts are sorted.
     pub hash: B256,
-    /// The address.
+    /// The account's address.
     pub address: Address,
-    /// The account.
+    /// The account's nonce, balance and code hash.
     pub account: Account,
 }
 

@@ -84,7 +84,8 @@ pub fn http_get(url: &str) -> Result<(u16, String), Failure> {
     send(url, Request::builder(), "")
 }
 
-/// Runs the exchange on its own thread, because the caller may be inside a runtime.
+/// Sends an HTTP request, and returns the response's status and body. It runs on its own thread,
+/// because the caller may be inside a runtime.
 fn send(url: &str, request: Builder, body: &str) -> Result<(u16, String), Failure> {
     let run = || -> Result<_, Failure> {
         let runtime = runtime::Builder::new_current_thread().enable_all().build()?;

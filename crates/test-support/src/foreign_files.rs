@@ -1,11 +1,12 @@
-//! Files of an operator, planted in every folder that a node writes to.
+//! Plants unrelated files in every folder that a node writes to, to check that the node leaves them
+//! intact.
 
 use std::{
     fs,
     path::{Path, PathBuf},
 };
 
-/// Names that resemble the node's own.
+/// File names that resemble those that the node creates.
 const NAMES: [&str; 10] = [
     "notes.tmp",
     "1.wal",
@@ -20,7 +21,8 @@ const NAMES: [&str; 10] = [
 ];
 const CONTENT: &str = "not written by the node";
 
-/// The canonical paths of the planted files.
+/// Files that a test has planted in a node's directories, and that the node must not touch. It
+/// holds their canonical paths.
 #[derive(Debug)]
 pub struct ForeignFiles(Vec<PathBuf>);
 

@@ -1,4 +1,4 @@
-//! A node under test: its process, its captured output, and the wait for its start.
+//! A node under test: its process, its captured output, and methods that wait for it to start.
 
 use crate::{Process, RpcClient, until};
 use serde_json::{Deserializer, Value, json};

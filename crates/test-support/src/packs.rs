@@ -1,5 +1,5 @@
-//! Finds and reads the public test suites, as packs or as upstream checkouts, for the tests of
-//! every crate. See `tests/suites/README.md`.
+//! Finds and reads the public test suites, as packs (`.tar.zst` archives) or as upstream checkouts,
+//! for the tests of every crate. See `tests/suites/README.md`.
 
 use crate::skip;
 use serde_json::Value;
@@ -14,13 +14,14 @@ use std::{
 
 const MANIFEST: &str = include_str!("../../../tests/suites/manifest.toml");
 
-/// Larger files of a checkout are left out, as `fetch.py` leaves them out of a pack.
+/// The size limit for a file in a checkout. Larger files are skipped, as `fetch.py` omits them from
+/// a pack.
 const FILE_BYTES_MAX: u64 = 4 << 20;
 
 /// The first bytes of the placeholder that Git LFS leaves for a file that it has not downloaded.
 const LFS_POINTER: &[u8] = b"version https://git-lfs";
 
-/// The place of a suite on this machine.
+/// The location of a public test suite on this machine.
 #[derive(Debug)]
 pub enum Source {
     /// A `.tar.zst` file.
@@ -37,7 +38,7 @@ pub enum Source {
 }
 
 impl Source {
-    /// Looks in `folder` for the pack, and then for a checkout that is named as the suite's
+    /// Looks in `folder` for the pack, and then for a checkout with the name of the suite's
     /// repository.
     pub fn find_in(folder: &Path, pack: &str) -> Option<Self> {
         if folder.join(pack).exists() {
@@ -68,8 +69,8 @@ pub type Visitor<'a> = dyn FnMut(String, &mut dyn io::Read) -> io::Result<()> + 
 /// The path of a file within its pack, and its content.
 pub type PackedFile = (String, Vec<u8>);
 
-/// Streams the files of a pack whose path is wanted, in the order of the pack. Reports a skip and
-/// returns `None` if the pack is missing.
+/// Streams the files of a pack whose paths satisfy `is_wanted`, in archive order. Reports a skip
+/// and returns `None` if the pack is missing.
 pub fn files<F: Fn(&str) -> bool + Send + 'static>(
     pack: &str,
     is_wanted: F,
@@ -84,8 +85,8 @@ pub fn files<F: Fn(&str) -> bool + Send + 'static>(
     Some(files.into_iter().map(|file| file.expect("the pack is readable")))
 }
 
-/// Unpacks the files of a pack whose path is wanted into `target`, and returns their paths there,
-/// sorted. Reports a skip and returns `None` if the pack is missing.
+/// Unpacks the files of a pack whose paths satisfy `is_wanted` into `target`, and returns their
+/// paths there, sorted. Reports a skip and returns `None` if the pack is missing.
 pub fn unpack(
     pack: &str,
     target: &Path,
@@ -106,7 +107,7 @@ pub fn unpack(
     Some(paths)
 }
 
-/// Parses an unpacked file. This crate is optimised even where the calling test is not, which
+/// Parses an unpacked JSON file. This crate is optimised even where the calling test is not, which
 /// matters for large suites.
 pub fn read_json(path: &Path) -> Value {
     serde_json::from_slice(&fs::read(path).expect("the file is readable"))

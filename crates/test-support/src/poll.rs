@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The time after which a wait counts as a hang. It is long enough for a busy machine.
+/// How long a test waits for a condition before it fails. It is long enough for a busy machine.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 const INTERVAL: Duration = Duration::from_millis(20);

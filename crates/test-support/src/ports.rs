@@ -13,7 +13,8 @@ use parking_lot::Mutex;
 use std::{fs::File, net::Ipv4Addr, ops::Range, sync::LazyLock};
 use tokio::net::TcpSocket;
 
-/// These ports lie below the ephemeral range, and below those of the benchmarks.
+/// The range from which tests reserve ports. It lies below the ephemeral range, and below the
+/// benchmarks' ports.
 const PORTS: Range<u16> = 10_000..18_000;
 
 /// Reserves `count` consecutive ports until this process exits, and returns the first.
@@ -58,8 +59,8 @@ fn try_lock(first: u16, count: u16) -> bool {
     fcntl(&*FILE, FcntlArg::F_SETLK(&lock)).is_ok()
 }
 
-/// Binds without listening. A child that another thread is spawning would briefly inherit a
-/// listener, and keep the port busy.
+/// Returns whether a port can be bound. It does not listen, because a child process that another
+/// thread is spawning would briefly inherit the listener and keep the port busy.
 fn is_free(port: u16) -> bool {
     let socket = TcpSocket::new_v4().unwrap();
     socket.set_reuseaddr(true).unwrap();

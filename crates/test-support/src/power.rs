@@ -1,4 +1,4 @@
-//! A file system that can lose power.
+//! A file system on which tests simulate power loss.
 
 use crate::skip;
 use std::{
@@ -9,10 +9,10 @@ use std::{
 use tempfile::TempDir;
 
 const SCRIPT: &str = include_str!("../../../bench/assets/power_cut.py");
-/// The script's exit code where it cannot mount an image.
+/// The exit code of `power_cut.py` if it cannot mount an image.
 const EXIT_UNSUPPORTED: i32 = 77;
 
-/// An ext4 image that is mounted until it is dropped.
+/// An ext4 image on which a test can simulate power loss. It stays mounted until it is dropped.
 #[derive(Debug)]
 pub struct PowerDisk {
     folder: PathBuf,

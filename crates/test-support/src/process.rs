@@ -13,7 +13,7 @@ use std::{
     thread,
 };
 
-/// A child process that is ended and reaped on drop, also when the test panics.
+/// A child process that is terminated and reaped on drop, also when the test panics.
 #[derive(Debug)]
 pub struct Process {
     child: Child,

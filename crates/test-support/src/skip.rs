@@ -1,4 +1,4 @@
-//! The one way in which a test is skipped.
+//! Reports tests that are skipped for a missing requirement. Every skip goes through this module.
 
 use std::{
     env,

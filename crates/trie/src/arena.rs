@@ -5,7 +5,8 @@
 //! other child references (32 bytes each, so hashing a branch reads one range instead of sixteen
 //! nodes). Freed runs are kept in one free list per length.
 
-use crate::{cold::Stub, encode::NodeRef, leaf::Leaf, memory::Tick, record::Weight};
+use crate::{encode::NodeRef, leaf::Leaf, record::Weight, tick::Tick};
+use alloy_primitives::B256;
 
 /// A handle to a node in an arena: empty, a leaf, a branch or a stub.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,7 +25,7 @@ pub(crate) enum Kind {
 impl Node {
     pub(crate) const EMPTY: Self = Self(u32::MAX);
     const LEAF_BIT: u32 = 1 << 31;
-    /// The bit that marks stubs.
+    /// The bit of a handle that marks it as a stub.
     const STUB_BIT: u32 = 1 << 30;
 
     pub(crate) const fn leaf(index: u32) -> Self {
@@ -53,7 +54,8 @@ impl Node {
     }
 }
 
-/// A branch. Masks have a bit for each nibble.
+/// The fixed-size part of a branch node; its children are in the arena's run. Each mask has one bit
+/// per nibble.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Branch {
     /// Start of the branch's run. In a freed header, the index of the next freed header.
@@ -67,9 +69,10 @@ pub(crate) struct Branch {
     pub(crate) inline: u16,
     /// Index of the key nibble that selects the child.
     pub(crate) depth: u8,
-    /// The cached weight. Zero until it is computed, and reset by a change.
+    /// The cached number of accounts and slots below the branch. Zero until it is computed, and
+    /// reset by a change.
     pub(crate) weight: Weight,
-    /// The tick of the last change below it.
+    /// The tick of the last change below this branch.
     pub(crate) changed: Tick,
 }
 
@@ -90,16 +93,25 @@ impl Branch {
         self.mask.count_ones() as usize
     }
 
-    /// The position of the child of `nibble` in the run, present or not.
+    /// Returns the arena position that the child at `nibble` has, or would have if it existed.
     #[inline]
     pub(crate) const fn place(&self, nibble: usize) -> usize {
         self.run as usize + (self.mask & ((1 << nibble) - 1)).count_ones() as usize
     }
 }
 
+/// A placeholder for an evicted node. It covers all keys that start with the first `depth` nibbles
+/// of `key`.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Stub {
+    pub(crate) key: B256,
+    pub(crate) depth: u8,
+    pub(crate) weight: Weight,
+}
+
 const END_OF_LIST: u32 = u32::MAX;
 
-/// The nodes of one subtrie.
+/// Storage for the nodes of one subtrie, with free lists for reuse.
 #[derive(Clone, Debug)]
 pub(crate) struct Arena<L: Leaf> {
     pub(crate) branches: Vec<Branch>,
@@ -180,7 +192,8 @@ impl<L: Leaf> Arena<L> {
         self.insert_copy(&branch, children, &[])
     }
 
-    /// Inserts a branch of another arena, with its children in this one and their references.
+    /// Inserts a copy of another arena's branch. `children` are already in this arena, and `refs`
+    /// are their references.
     pub(crate) fn insert_copy(
         &mut self,
         branch: &Branch,
@@ -202,7 +215,7 @@ impl<L: Leaf> Arena<L> {
         Node::branch(index)
     }
 
-    /// The reference to the child of `nibble`, which exists and is not dirty.
+    /// Returns the reference to the child at `nibble`, which must exist and not be dirty.
     pub(crate) fn child_ref(&self, branch: &Branch, nibble: usize) -> NodeRef {
         NodeRef::stored(&self.refs[branch.place(nibble)], branch.inline & (1 << nibble) != 0)
     }
@@ -262,11 +275,11 @@ impl<L: Leaf> Arena<L> {
         self.free_branch = index;
     }
 
-    /// Reserves room for exactly this many more nodes.
-    pub(crate) fn reserve_exact(&mut self, branches: usize, places: usize) {
+    /// Reserves capacity for exactly this many more branches and child entries.
+    pub(crate) fn reserve_exact(&mut self, branches: usize, entries: usize) {
         self.branches.reserve_exact(branches);
-        self.children.reserve_exact(places);
-        self.refs.reserve_exact(places);
+        self.children.reserve_exact(entries);
+        self.refs.reserve_exact(entries);
     }
 
     pub(crate) fn memory_bytes(&self) -> usize {
@@ -306,8 +319,8 @@ impl<L: Leaf> Arena<L> {
 
 /// Reserves room for `more` items, growing by an eighth. Doubling would waste a third of the trie's
 /// memory.
-pub(crate) fn reserve<T>(items: &mut Vec<T>, more: usize) {
-    if items.capacity() - items.len() < more {
-        items.reserve_exact(more.max(items.len() / 8));
+pub(crate) fn reserve<T>(items: &mut Vec<T>, additional: usize) {
+    if items.capacity() - items.len() < additional {
+        items.reserve_exact(additional.max(items.len() / 8));
     }
 }

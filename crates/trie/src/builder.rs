@@ -1,18 +1,23 @@
 //! Builds a whole trie in memory from accounts that are sorted by hash, partition by partition.
 
 use crate::{
-    StateTrie, SubtrieRoot, TrieError,
-    leaf::{AccountLeaf, Extras, SlotLeaf},
-    memory::Tick,
+    StateTrie, SubtrieRoot, TrieError, TrieSource,
+    account_leaf::{AccountLeaf, Extras},
+    leaf::SlotLeaf,
+    load::{Loader, MemoryBudget, Piece, RecordSink},
+    record::RecordUpdate,
+    source::Span,
     state_trie::hash_storages,
     storage_trie::StorageTrie,
     subtrie::{HashBuffers, Subtrie, SubtrieTop},
+    tick::Tick,
 };
 use alloy_primitives::{B256, U256};
 use blockraft_primitives::Account;
 use rayon::prelude::*;
 
-/// Builds the subtrie of one first byte of the hashed address.
+/// Builds one partition of the state trie: the accounts whose hashed addresses share their first
+/// byte.
 #[derive(Debug)]
 pub struct SubtrieBuilder {
     prefix: u8,
@@ -20,7 +25,7 @@ pub struct SubtrieBuilder {
     extras: Extras,
 }
 
-/// A subtrie that was built and hashed.
+/// One hashed partition of the state trie, ready to be inserted into a [`StateTrie`].
 #[derive(Clone, Debug)]
 pub struct BuiltSubtrie {
     pub(crate) prefix: u8,
@@ -29,7 +34,7 @@ pub struct BuiltSubtrie {
 }
 
 impl SubtrieBuilder {
-    /// A builder for the accounts whose hashed address starts with `prefix`.
+    /// Creates a builder for the accounts whose hashed address starts with `prefix`.
     pub fn new(prefix: u8) -> Self {
         Self { prefix, leaves: Vec::new(), extras: Extras::default() }
     }
@@ -73,15 +78,38 @@ impl SubtrieBuilder {
     pub fn finish(self) -> BuiltSubtrie {
         let mut leaves = self.leaves;
         leaves.shrink_to_fit();
-        let mut part = Subtrie::build(leaves, self.extras, Tick::ZERO);
-        hash_storages(&mut [&mut part]);
-        let mut tops = Subtrie::hash_group(&mut [&mut part], &mut HashBuffers::new());
+        let mut subtrie = Subtrie::build(leaves, self.extras, Tick::ZERO);
+        hash_storages(&mut [&mut subtrie]);
+        let mut tops = Subtrie::hash_group(&mut [&mut subtrie], &mut HashBuffers::new());
         let top = tops.pop().expect("one top for one subtrie");
-        BuiltSubtrie { prefix: self.prefix, part, top }
+        BuiltSubtrie { prefix: self.prefix, part: subtrie, top }
     }
 }
 
 impl BuiltSubtrie {
+    /// Loads a partition on the rayon pool of the caller. The branch table is up to date once the
+    /// updates passed to `sink`, and then the result of [`Self::records`], have been written.
+    ///
+    /// # Errors
+    /// Fails if the source or the sink fails, or if the flat state is out of order.
+    pub fn load(
+        prefix: u8,
+        source: &dyn TrieSource,
+        budget: &MemoryBudget,
+        sink: Option<&RecordSink<'_>>,
+    ) -> Result<Self, TrieError> {
+        let loader = Loader { source, budget, sink, tick: Tick::LOADED };
+        let Piece { trie, top, .. } = loader.load(&Span::partition(prefix), true)?;
+        Ok(Self { prefix, part: trie, top })
+    }
+
+    /// Returns the branch records of the partition's in-memory nodes.
+    pub fn records(&mut self) -> RecordUpdate {
+        let mut update = RecordUpdate::new(&Span::partition(self.prefix));
+        self.part.records(None, Tick::ZERO, &mut update);
+        update
+    }
+
     /// Returns the subtrie's root.
     pub fn root(&self) -> SubtrieRoot {
         SubtrieRoot::new(self.prefix, self.top.clone())
@@ -108,9 +136,21 @@ impl StateTrie {
     /// Assembles a trie from subtries. Missing ones are empty.
     pub fn from_subtries(built: impl IntoIterator<Item = BuiltSubtrie>) -> Self {
         let mut trie = Self::default();
-        for subtrie in built {
-            trie.accounts.replace_part(subtrie.prefix, subtrie.part, subtrie.top);
+        for partition in built {
+            trie.replace_subtrie(partition);
         }
         trie
+    }
+
+    /// Returns a snapshot of one subtrie, which [`Self::replace_subtrie`] can restore.
+    pub fn copy_subtrie(&mut self, prefix: u8) -> BuiltSubtrie {
+        self.accounts.hash_parts(|p| p == prefix, hash_storages);
+        let top = self.accounts.top(prefix).clone();
+        BuiltSubtrie { prefix, part: self.accounts.parts()[usize::from(prefix)].clone(), top }
+    }
+
+    /// Replaces the subtrie that has the prefix of `built`.
+    pub fn replace_subtrie(&mut self, built: BuiltSubtrie) {
+        self.accounts.replace_part(built.prefix, built.part, built.top);
     }
 }

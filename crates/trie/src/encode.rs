@@ -1,4 +1,5 @@
-//! RLP of trie nodes, written straight from 32-byte keys: no nibble is ever unpacked into a byte.
+//! RLP encoding of trie nodes. Paths are written directly from 32-byte keys, without unpacking them
+//! into nibbles.
 //!
 //! A node's *start* is the number of nibbles that its ancestors consumed. A leaf or branch is
 //! encoded differently depending on its start, and extension nodes arise only from this: a branch
@@ -8,17 +9,17 @@ use alloy_primitives::{B256, Bytes, keccak256};
 
 /// Number of nibbles in a key.
 pub(crate) const KEY_NIBBLES: usize = 64;
-/// RLP of the empty string: an absent child, an absent value.
+/// RLP of the empty string, which encodes an absent child or value.
 const EMPTY_STRING: u8 = 0x80;
 
-/// Nibble `index` of `key`, most significant first.
+/// Returns nibble `index` of `key`, counting from the most significant.
 #[inline]
 pub(crate) fn nibble(key: &B256, index: usize) -> usize {
     let byte = key.0[index / 2];
     usize::from(if index.is_multiple_of(2) { byte >> 4 } else { byte & 0x0f })
 }
 
-/// Nibbles that `a` and `b` share from the start; [`KEY_NIBBLES`] if they are equal.
+/// Returns the number of leading nibbles that `a` and `b` share; [`KEY_NIBBLES`] if they are equal.
 #[inline]
 pub(crate) fn common_prefix(a: &B256, b: &B256) -> usize {
     for (index, (x, y)) in a.0.iter().zip(&b.0).enumerate() {
@@ -44,7 +45,8 @@ pub(crate) fn truncate_key(key: &B256, nibbles: usize) -> B256 {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct NodeRef {
     bytes: [u8; 32],
-    /// 32 for a hash, less for RLP: RLP of 32 bytes and more is always hashed.
+    /// Length of the reference: 32 for a hash, less for inline RLP. RLP of 32 bytes or more is
+    /// always hashed.
     len: u8,
 }
 
@@ -53,12 +55,13 @@ impl NodeRef {
         Self { bytes: hash.0, len: 32 }
     }
 
-    /// The reference to the node that `rlp` encodes.
+    /// Creates the reference to an RLP-encoded node, hashing it unless it is short enough to
+    /// inline.
     pub(crate) fn to(rlp: &[u8]) -> Self {
         if rlp.len() >= 32 { Self::hash(keccak256(rlp)) } else { Self::inline(rlp) }
     }
 
-    /// The reference to a node of less than 32 bytes.
+    /// Creates an inline reference from a node's RLP, which must be shorter than 32 bytes.
     pub(crate) fn inline(rlp: &[u8]) -> Self {
         let mut bytes = [0; 32];
         bytes[..rlp.len()].copy_from_slice(rlp);
@@ -104,7 +107,7 @@ impl NodeRef {
     }
 }
 
-/// Writes the leaf with `key` and `value` that starts at `start`, overwriting `out`.
+/// Encodes a leaf node whose path is `key` from nibble `start` on, overwriting `out`.
 pub(crate) fn leaf(key: &B256, start: usize, value: &[u8], out: &mut Vec<u8>) {
     out.clear();
     let path_len = path_encoded_len(KEY_NIBBLES - start);
@@ -113,7 +116,7 @@ pub(crate) fn leaf(key: &B256, start: usize, value: &[u8], out: &mut Vec<u8>) {
     string(value, out);
 }
 
-/// Writes the extension over the nibbles `start..end` of `key`, overwriting `out`.
+/// Encodes an extension node over the nibbles `start..end` of `key`, overwriting `out`.
 pub(crate) fn extension(key: &B256, start: usize, end: usize, child: &NodeRef, out: &mut Vec<u8>) {
     out.clear();
     list_header(path_encoded_len(end - start) + child.encoded_len(), out);
@@ -121,7 +124,7 @@ pub(crate) fn extension(key: &B256, start: usize, end: usize, child: &NodeRef, o
     child.encode(out);
 }
 
-/// Writes the branch that `child` describes nibble by nibble, overwriting `out`.
+/// Encodes a branch node, overwriting `out`. `child` returns the reference for each nibble.
 pub(crate) fn branch(child: impl Fn(usize) -> Option<NodeRef>, out: &mut Vec<u8>) {
     out.clear();
     let children: [Option<NodeRef>; 16] = std::array::from_fn(child);
@@ -137,27 +140,28 @@ pub(crate) fn branch(child: impl Fn(usize) -> Option<NodeRef>, out: &mut Vec<u8>
     out.push(EMPTY_STRING);
 }
 
-/// Writes a branch of which every child is hashed: the form that nearly all branches have.
+/// Encodes a branch node without inline children, overwriting `out`. Nearly all branches have this
+/// form.
 pub(crate) fn hashed_branch(mask: u16, hashes: &[[u8; 32]], out: &mut Vec<u8>) {
     out.clear();
     let payload = 17 + 32 * hashes.len();
     list_header(payload, out);
-    let mut at = out.len();
-    out.resize(at + payload, EMPTY_STRING);
+    let mut offset = out.len();
+    out.resize(offset + payload, EMPTY_STRING);
     let mut hashes = hashes.iter();
     for index in 0..16 {
         if mask & (1 << index) == 0 {
-            at += 1;
+            offset += 1;
         } else {
-            out[at] = EMPTY_STRING + 32;
+            out[offset] = EMPTY_STRING + 32;
             let hash = hashes.next().expect("one hash for each bit of the mask");
-            out[at + 1..at + 33].copy_from_slice(hash);
-            at += 33;
+            out[offset + 1..offset + 33].copy_from_slice(hash);
+            offset += 33;
         }
     }
 }
 
-/// Adds `value` as an RLP string.
+/// Appends `value` as an RLP string.
 pub(crate) fn string(value: &[u8], out: &mut Vec<u8>) {
     match value {
         [byte] if *byte < EMPTY_STRING => out.push(*byte),
@@ -172,7 +176,7 @@ pub(crate) fn string(value: &[u8], out: &mut Vec<u8>) {
     }
 }
 
-/// Copies a node out of a buffer.
+/// Copies an encoded node out of a reusable buffer.
 pub(crate) fn to_bytes(rlp: &[u8]) -> Bytes {
     Bytes::copy_from_slice(rlp)
 }
@@ -185,7 +189,7 @@ fn string_len(value: &[u8]) -> usize {
     }
 }
 
-pub(crate) fn list_header(payload: usize, out: &mut Vec<u8>) {
+fn list_header(payload: usize, out: &mut Vec<u8>) {
     if payload < 56 {
         out.push(0xc0 + payload as u8);
     } else {

@@ -13,7 +13,7 @@ pub enum TrieError {
         /// The header's state root.
         expected: B256,
     },
-    /// Leaves came out of order, twice, or under another prefix.
+    /// A leaf was supplied out of key order, twice, or to the wrong subtrie.
     #[error("leaf {key} is out of order in subtrie {prefix:#04x}")]
     LeafOrder {
         /// The subtrie that was being built.
@@ -21,8 +21,8 @@ pub enum TrieError {
         /// The hashed address or slot.
         key: B256,
     },
-    /// The source or the sink failed. If this happened during an update, the trie must be
-    /// discarded.
+    /// Reading from the disk source or writing branch records failed. If this happened during an
+    /// update, the trie must be discarded.
     #[error("{0}")]
     Source(String),
     /// The flat state below a stub does not hash to its reference. The trie must be discarded.
@@ -36,9 +36,9 @@ pub enum TrieError {
     /// Some subtrie roots are missing or duplicated.
     #[error("state root from {got} different subtries ({given} given), expected 256")]
     IncompleteRoots {
-        /// Number of distinct prefixes.
+        /// Number of distinct subtrie prefixes among the given roots.
         got: usize,
-        /// Number of roots given.
+        /// Number of subtrie roots given, including duplicates.
         given: usize,
     },
 }

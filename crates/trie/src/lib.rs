@@ -11,16 +11,17 @@
 //! nothing; the inverse of a diff restores the root. Nothing here reads a clock, a file or
 //! randomness.
 //!
-//! **Terms**: a *subtrie* holds the keys of one first byte (two nibbles); a *part* is a subtrie of
-//! a trie that is split so (`parallel.rs`); the *top* of a part is its root node, not yet tied to
-//! where it starts; a node's *reference* is its hash or short RLP, as stored in its parent; *dirty*
-//! references must be recomputed. A *stub* stands for a node that is not in memory (`cold.rs`); a
-//! *record* is a *heavy* branch in the table on disk (`record.rs`); a key is *stale* if it changed
-//! after the table was written.
+//! **Terms**: a large trie is split into 256 *subtries* by the first byte of the key
+//! (`partitioned_trie.rs`), and a *partition* is a subtrie of the account trie; the *top* of a
+//! subtrie is its root node, independent of the depth at which it starts; a node's *reference* is
+//! its hash or short RLP, as stored in its parent; *dirty* references must be recomputed. A *stub*
+//! stands for a node that is not in memory (`subtrie/stubs.rs`); a *record* is a *heavy* branch in
+//! the *branch table* on disk (`branch_record.rs`); a key is *stale* if it changed after the table
+//! was written.
 
+mod account_leaf;
 mod arena;
 mod builder;
-mod cold;
 mod encode;
 mod error;
 mod leaf;
@@ -31,21 +32,24 @@ mod proof;
 mod raw;
 mod record;
 mod source;
+mod state_context;
 mod state_trie;
 mod storage_trie;
 mod stream;
 mod subtrie;
 mod subtrie_root;
+mod tick;
 mod witness;
 
 pub use builder::{BuiltSubtrie, SubtrieBuilder};
 pub use error::TrieError;
 pub use load::{MemoryBudget, RecordSink};
-pub use memory::{EvictionStep, Tick};
-pub use raw::{RawTrie, plain_root};
+pub use memory::EvictionStep;
+pub use raw::RawTrie;
 pub use record::RecordUpdate;
 pub use source::{TriePath, TrieSource};
 pub use state_trie::StateTrie;
 pub use stream::RootStream;
 pub use subtrie_root::{SubtrieRoot, assemble_root};
+pub use tick::Tick;
 pub use witness::{TrieKey, WitnessKeys};

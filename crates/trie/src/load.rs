@@ -1,32 +1,29 @@
-//! Loads the nodes for a span of keys from a [`TrieSource`]: at startup, for a historical block, or
-//! to replace a stub.
+//! Loads the nodes for a range of keys from a [`TrieSource`]: at startup, for a historical block,
+//! or to replace a stub.
 //!
 //! Where the table has a record, its children become stubs, and only those above stale keys are
 //! loaded recursively. Elsewhere the flat state is read in pieces of bounded size, which are hashed
 //! in parallel. Once the [`MemoryBudget`] is exhausted, each finished piece passes its records to
-//! the sink and is evicted down to its root, so a span of any size loads in little memory.
+//! the sink and is evicted down to its root, so a range of any size loads in little memory.
 
 use crate::{
-    BuiltSubtrie, TrieError, TrieSource,
-    arena::{Kind, Node},
-    cold::{Eviction, Stub},
+    TrieError, TrieSource,
+    arena::{Kind, Node, Stub},
     encode::{KEY_NIBBLES, NodeRef, nibble},
-    leaf::{AccountLeaf, Extras, Leaf, SlotLeaf},
-    memory::Tick,
+    leaf::{Leaf, SlotLeaf},
     record::{Record, RecordUpdate, Weight},
     source::Span,
-    storage_trie::StorageTrie,
-    subtrie::{HashBuffers, Subtrie, SubtrieTop},
+    subtrie::{Eviction, HashBuffers, Subtrie, SubtrieTop},
+    tick::Tick,
 };
 use alloy_primitives::{B256, U256};
-use blockraft_primitives::Account;
 use rayon::prelude::*;
 use std::sync::atomic::{AtomicIsize, Ordering};
 
 /// Maximum number of leaves that are read and hashed in one piece.
 const PIECE_LEAVES_MAX: usize = 1024;
 
-/// The bytes that loaded nodes may still take; shared by the partitions of one trie.
+/// The remaining bytes of memory for loaded trie nodes, shared by the partitions of one trie.
 #[derive(Debug)]
 pub struct MemoryBudget(AtomicIsize);
 
@@ -46,47 +43,23 @@ impl MemoryBudget {
 /// the order of the calls.
 pub type RecordSink<'a> = dyn Fn(RecordUpdate) -> Result<(), TrieError> + Sync + 'a;
 
-impl BuiltSubtrie {
-    /// Loads a partition on the rayon pool of the caller. The table is up to date after the updates
-    /// that `sink` got and that of [`Self::records`].
-    ///
-    /// # Errors
-    /// Fails if the source or the sink fails, or if the flat state is out of order.
-    pub fn load(
-        prefix: u8,
-        source: &dyn TrieSource,
-        budget: &MemoryBudget,
-        sink: Option<&RecordSink<'_>>,
-    ) -> Result<Self, TrieError> {
-        let loader = Loader { source, budget, sink, tick: Tick::LOADED };
-        let Piece { trie, top, .. } = loader.load(&Span::partition(prefix), true)?;
-        Ok(Self { prefix, part: trie, top })
-    }
-
-    /// The records of the nodes that are in memory.
-    pub fn records(&mut self) -> RecordUpdate {
-        let mut update = RecordUpdate::new(&Span::partition(self.prefix));
-        self.part.records(None, Tick::ZERO, &mut update);
-        update
-    }
-}
-
 /// A leaf type that can be loaded from the flat state.
 pub(crate) trait FlatLeaf: Leaf {
     /// The leaf's value in the flat state.
     type Value: Send + Sync;
 
-    /// Visits the leaves of a span.
+    /// Visits the flat state's entries in a key range, in key order.
     fn read(
         source: &dyn TrieSource,
         span: &Span,
         visit: &mut dyn FnMut(B256, Self::Value) -> bool,
     ) -> Result<(), TrieError>;
 
-    /// Makes the leaf, with its storage.
+    /// Creates a leaf from its flat state entry, and loads its storage trie if it has one.
     fn load(
-        flat: &(B256, Self::Value),
-        side: &mut Self::SideTable,
+        key: B256,
+        value: &Self::Value,
+        side_table: &mut Self::SideTable,
         loader: &Loader<'_>,
         has_records: bool,
     ) -> Result<Self, TrieError>;
@@ -104,59 +77,31 @@ impl FlatLeaf for SlotLeaf {
     }
 
     fn load(
-        &(key, value): &(B256, U256),
-        (): &mut (),
+        key: B256,
+        value: &U256,
+        _: &mut (),
         _: &Loader<'_>,
         _: bool,
     ) -> Result<Self, TrieError> {
-        Ok(Self { key, value })
+        Ok(Self { key, value: *value })
     }
 }
 
-impl FlatLeaf for AccountLeaf {
-    /// The account, and whether it has storage.
-    type Value = (Account, bool);
-
-    fn read(
-        source: &dyn TrieSource,
-        span: &Span,
-        visit: &mut dyn FnMut(B256, Self::Value) -> bool,
-    ) -> Result<(), TrieError> {
-        let mut visit = |key, account, has_storage| visit(key, (account, has_storage));
-        source.accounts(span.key, span.last(), &mut visit)
-    }
-
-    fn load(
-        (key, (account, has_storage)): &(B256, Self::Value),
-        extras: &mut Extras,
-        loader: &Loader<'_>,
-        has_records: bool,
-    ) -> Result<Self, TrieError> {
-        let mut leaf = Self::new(*key);
-        leaf.set_account(account, extras);
-        if *has_storage {
-            let Piece { trie, top, .. } = loader.load(&Span::storage(*key), has_records)?;
-            leaf.set_clean_storage(StorageTrie::loaded(trie), top.root_hash(), extras);
-            leaf.touch(extras, loader.tick);
-        }
-        Ok(leaf)
-    }
-}
-
-/// The arguments of one load.
+/// Loads trie nodes from a source within a memory budget.
 pub(crate) struct Loader<'a> {
     pub(crate) source: &'a dyn TrieSource,
     pub(crate) budget: &'a MemoryBudget,
     pub(crate) sink: Option<&'a RecordSink<'a>>,
-    /// The last change of every loaded node.
+    /// The tick that every loaded node gets as its last change.
     pub(crate) tick: Tick,
 }
 
-/// The hashed trie of a span.
+/// The hashed subtrie that was loaded for one key range.
 pub(crate) struct Piece<L: Leaf> {
     pub(crate) trie: Subtrie<L>,
     pub(crate) top: SubtrieTop,
-    /// Whether the piece was evicted because it exceeded the budget. The sink then has its records.
+    /// Whether the subtrie was evicted down to its root because it exceeded the budget. The sink
+    /// then has its records.
     is_shrunk: bool,
 }
 
@@ -168,14 +113,14 @@ enum Child<L: Leaf> {
 }
 
 impl<L: Leaf> From<Piece<L>> for Child<L> {
-    fn from(piece: Piece<L>) -> Self {
-        if piece.trie.is_empty() { Self::Empty } else { Self::Loaded(Box::new(piece)) }
+    fn from(loaded: Piece<L>) -> Self {
+        if loaded.trie.is_empty() { Self::Empty } else { Self::Loaded(Box::new(loaded)) }
     }
 }
 
 impl Loader<'_> {
-    /// Loads a span. The table is used only if `has_records` is set, because it may hold outdated
-    /// records below a light node.
+    /// Loads the subtrie of a key range. The branch table is used only if `has_records` is set,
+    /// because it may hold outdated records below a light node.
     pub(crate) fn load<L: FlatLeaf>(
         &self,
         span: &Span,
@@ -187,13 +132,13 @@ impl Loader<'_> {
         }
     }
 
-    /// The record of the highest branch in a span, with the nibbles between the two. A malformed
-    /// record counts as none.
+    /// Returns the record of the highest branch in a key range, and the extension nibbles that lead
+    /// to it. A malformed record counts as none.
     fn top_record(&self, span: &Span) -> Result<Option<(Vec<u8>, Record)>, TrieError> {
         let prefix = span.path();
         let Some((mut path, value)) = self.source.first_record(&prefix)? else { return Ok(None) };
         let extension = path.split_off(prefix.len());
-        // A longer path is in the storage of the span's only account.
+        // A longer path is in the storage of the range's only account.
         let is_branch =
             span.depth + extension.len() < KEY_NIBBLES && extension.iter().all(|digit| *digit < 16);
         Ok(Record::decode(&value).filter(|_| is_branch).map(|record| (extension, record)))
@@ -269,17 +214,18 @@ impl Loader<'_> {
         flat: &[(B256, L::Value)],
         has_records: bool,
     ) -> Result<Piece<L>, TrieError> {
-        let mut side = L::SideTable::default();
+        let mut side_table = L::SideTable::default();
         let mut leaves = Vec::with_capacity(flat.len());
-        for leaf in flat {
-            leaves.push(L::load(leaf, &mut side, self, has_records)?);
+        for (key, value) in flat {
+            leaves.push(L::load(*key, value, &mut side_table, self, has_records)?);
         }
-        let trie = Subtrie::build(leaves, side, self.tick);
+        let trie = Subtrie::build(leaves, side_table, self.tick);
         let bytes = trie.memory_bytes();
         self.finish(span, trie, bytes)
     }
 
-    /// Puts the children of a span under a branch. An only child takes the branch's place.
+    /// Joins the 16 children of a key range under a new branch. An only child takes the branch's
+    /// place.
     fn join<L: FlatLeaf>(
         &self,
         span: &Span,
@@ -289,7 +235,7 @@ impl Loader<'_> {
         children.retain(|(_, child)| !matches!(child, Child::Empty));
         if children.len() < 2 {
             return match children.pop() {
-                Some((_, Child::Loaded(piece))) => Ok(*piece),
+                Some((_, Child::Loaded(loaded))) => Ok(*loaded),
                 Some((digit, Child::Stub(_, weight))) => {
                     self.load(&span.child(digit), weight.is_heavy())
                 }
@@ -313,7 +259,8 @@ impl Loader<'_> {
         self.finish(span, trie, nodes.len() * (size_of::<Stub>() + size_of::<(Node, B256)>()))
     }
 
-    /// Hashes a trie, and shrinks it if the budget has no room for its `new_bytes`.
+    /// Hashes a loaded subtrie, and evicts it down to its root if the budget has no room for its
+    /// `new_bytes`.
     fn finish<L: Leaf>(
         &self,
         span: &Span,
@@ -321,8 +268,8 @@ impl Loader<'_> {
         new_bytes: usize,
     ) -> Result<Piece<L>, TrieError> {
         let top = Subtrie::hash_group(&mut [&mut trie], &mut HashBuffers::new()).pop();
-        let is_shrunk = !self.budget.take(new_bytes);
-        if is_shrunk && trie.weight(trie.root).is_heavy() {
+        let is_evicted = !self.budget.take(new_bytes);
+        if is_evicted && trie.weight(trie.root).is_heavy() {
             if let Some(sink) = self.sink {
                 let mut update = RecordUpdate::new(span);
                 trie.records(span.account, Tick::ZERO, &mut update);
@@ -330,7 +277,7 @@ impl Loader<'_> {
             }
             trie.evict(&Eviction { persisted: self.tick, flushed: self.tick });
         }
-        Ok(Piece { trie, top: top.expect("one top for one subtrie"), is_shrunk })
+        Ok(Piece { trie, top: top.expect("one top for one subtrie"), is_shrunk: is_evicted })
     }
 }
 
@@ -340,9 +287,9 @@ fn graft<L: Leaf>(parent: &mut Subtrie<L>, span: &Span, child: Child<L>) -> (Nod
     match child {
         Child::Empty => unreachable!("empty children were removed"),
         Child::Stub(node_ref, weight) => (parent.arena.insert_stub(stub(weight)), node_ref),
-        Child::Loaded(piece) => {
-            let Piece { mut trie, top, is_shrunk } = *piece;
-            let node = if is_shrunk {
+        Child::Loaded(loaded) => {
+            let Piece { mut trie, top, is_shrunk: is_evicted } = *loaded;
+            let node = if is_evicted {
                 parent.arena.insert_stub(stub(trie.weight(trie.root)))
             } else {
                 trie.move_node(trie.root, parent, None)

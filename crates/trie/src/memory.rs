@@ -1,34 +1,16 @@
-//! Keeps a disk-backed trie within its memory limit: a logical clock that tracks which changes are
-//! on disk, record flushes, and incremental eviction.
+//! Keeps a disk-backed trie within its memory limit: advances its logical clock, collects branch
+//! records to flush, and evicts nodes incrementally.
 
 use crate::{
-    BuiltSubtrie, StateTrie, TrieSource, cold::Eviction, parallel::ROW, record::RecordUpdate,
-    source::Span,
+    BuiltSubtrie, StateTrie, TrieSource, parallel::ROW, record::RecordUpdate, source::Span,
+    state_trie::EvictionCursor, subtrie::Eviction, tick::Tick,
 };
 use std::sync::Arc;
-
-/// A logical timestamp within one trie. Every branch stores the tick of the last change below it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Tick(pub u32);
-
-impl Tick {
-    /// The tick of nodes that were reloaded from a stub.
-    pub(crate) const ZERO: Self = Self(0);
-    /// The tick of the nodes that a trie is opened with.
-    pub const LOADED: Self = Self(1);
-}
-
-/// The next step of eviction: a partition, and a sixteenth of its split storage tries.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct EvictionCursor {
-    prefix: u8,
-    row: usize,
-}
 
 /// The result of [`StateTrie::evict`].
 #[derive(Clone, Copy, Debug)]
 pub struct EvictionStep {
-    /// The bytes that were freed.
+    /// The number of bytes of memory that this step freed.
     pub freed_bytes: usize,
     /// The partition that this step completed, if any.
     pub finished: Option<u8>,
@@ -74,22 +56,23 @@ impl StateTrie {
     pub fn evict(&mut self, persisted: Tick, flushed: &[Tick; 256]) -> EvictionStep {
         self.root();
         let EvictionCursor { prefix, row } = self.cursor;
-        let eviction = Eviction { persisted, flushed: flushed[usize::from(prefix)] };
-        let part = self.accounts.part_at_mut(prefix);
-        let before = part.memory_bytes() + part.side.memory_bytes();
+        let bounds = Eviction { persisted, flushed: flushed[usize::from(prefix)] };
+        let subtrie = self.accounts.part_at_mut(prefix);
+        let before = subtrie.memory_bytes() + subtrie.side.memory_bytes();
         if row == 0 {
-            part.evict(&eviction);
+            subtrie.evict(&bounds);
         }
         let mut has_more = false;
-        for storage in part.side.storages_mut() {
-            has_more |= storage.evict(row, &eviction) && row + 1 < ROW;
+        for storage in subtrie.side.storages_mut() {
+            has_more |= storage.evict(row, &bounds) && row + 1 < ROW;
         }
         self.cursor = if has_more {
             EvictionCursor { prefix, row: row + 1 }
         } else {
             EvictionCursor { prefix: prefix.wrapping_add(1), row: 0 }
         };
-        let freed_bytes = before.saturating_sub(part.memory_bytes() + part.side.memory_bytes());
+        let freed_bytes =
+            before.saturating_sub(subtrie.memory_bytes() + subtrie.side.memory_bytes());
         EvictionStep { freed_bytes, finished: (!has_more).then_some(prefix) }
     }
 }

@@ -1,11 +1,11 @@
 //! Splits a large trie into 256 subtries at depth two, so that threads can update and hash them in
 //! parallel.
 //!
-//! Keys are hashes, so the parts have similar sizes. Updates are routed by the first byte of the
-//! key, and each part is updated and hashed by one thread. The root and 16 branches at depth one
-//! join the parts. A row with fewer than two occupied parts has no branch, nor does a root with
-//! fewer than two occupied rows. The only node then starts higher up, which is why a part reports a
-//! [`SubtrieTop`] instead of a hash.
+//! Keys are hashes, so the subtries have similar sizes. Updates are routed by the first byte of the
+//! key, and each subtrie is updated and hashed by one thread. The root and 16 branches at depth one
+//! join the subtries. A row with fewer than two occupied subtries has no branch, nor does a root
+//! with fewer than two occupied rows. The only node then starts higher up, which is why a subtrie
+//! reports a [`SubtrieTop`] instead of a hash.
 
 use crate::{
     TrieError,
@@ -16,28 +16,31 @@ use crate::{
 use alloy_primitives::{B256, Bytes};
 use rayon::prelude::*;
 
-/// Parts of a split trie: one for each first byte of a key.
+/// Number of subtries in a partitioned trie: one for each first byte of a key.
 pub(crate) const PARTS: usize = 256;
-/// Parts that share their first nibble.
+/// Number of subtries in a row, whose keys share their first nibble.
 pub(crate) const ROW: usize = 16;
-/// Minimum numbers of operations, and of parts to hash, for which the work runs in parallel.
+/// Minimum number of keys that are updated in parallel.
 const PARALLEL_OPERATIONS: usize = 128;
+/// Minimum number of dirty subtries that are hashed in parallel.
 const PARALLEL_PARTS: usize = 8;
-/// Target number of changes in a group of parts that are hashed together.
+/// Target number of changes in a group of subtries that are hashed together.
 const GROUP_MARKS: usize = 320;
 /// Number of operations whose paths are prefetched together. The touched nodes must fit in the CPU
 /// cache.
 const WARM_OPERATIONS: usize = 128;
 
-/// A trie of 256 subtries.
+/// A trie that is split into 256 subtries by the first byte of the key.
 #[derive(Clone, Debug)]
 pub(crate) struct Forest<L: Leaf> {
     parts: Vec<Subtrie<L>>,
-    /// Top of each part, of each row of parts and of the whole, as of the last hashing.
+    /// The root node of each subtrie as of the last hashing.
     tops: Vec<SubtrieTop>,
+    /// The root node of each row of 16 subtries as of the last hashing.
     rows: Vec<SubtrieTop>,
+    /// The root node of the whole trie as of the last hashing.
     whole: SubtrieTop,
-    /// Bit mask of the rows in which a part's top has changed since the row was last joined.
+    /// Bit mask of the rows in which a subtrie's top has changed since the row was last joined.
     rows_stale: u16,
 }
 
@@ -48,11 +51,11 @@ impl<L: Leaf> Default for Forest<L> {
 }
 
 impl<L: Leaf> Forest<L> {
-    /// Creates a forest from 256 subtries, without hashing them.
-    pub(crate) fn from_parts(parts: Vec<Subtrie<L>>) -> Self {
-        assert_eq!(parts.len(), PARTS, "one subtrie for each first byte");
+    /// Creates a trie from 256 subtries, without hashing them.
+    pub(crate) fn from_parts(subtries: Vec<Subtrie<L>>) -> Self {
+        assert_eq!(subtries.len(), PARTS, "one subtrie for each first byte");
         Self {
-            parts,
+            parts: subtries,
             tops: vec![SubtrieTop::Empty; PARTS],
             rows: vec![SubtrieTop::Empty; ROW],
             whole: SubtrieTop::Empty,
@@ -76,18 +79,18 @@ impl<L: Leaf> Forest<L> {
         self.parts.iter().map(Subtrie::leaf_count).sum()
     }
 
-    /// The parts whose first nibble is `row`.
+    /// Returns the 16 subtries whose keys start with the nibble `row`.
     pub(crate) fn row_mut(&mut self, row: usize) -> &mut [Subtrie<L>] {
         &mut self.parts[ROW * row..ROW * (row + 1)]
     }
 
-    /// Top of a row as of the last hashing.
+    /// Returns the root node of a row of 16 subtries as of the last hashing.
     pub(crate) fn row_top(&self, row: usize) -> &SubtrieTop {
         &self.rows[row]
     }
 
-    /// Calls `change` for each key with its part and its index. Parts are updated in parallel, and
-    /// the keys of one part in their given order.
+    /// Calls `change` for each key with its subtrie and its index. Subtries are updated in
+    /// parallel, and the keys of one subtrie in their given order.
     ///
     /// # Errors
     /// Returns an error of `change`. Other keys may or may not have been changed.
@@ -102,30 +105,32 @@ impl<L: Leaf> Forest<L> {
             }
             return Ok(());
         }
-        let (dealt, ends) = sort_by_first_byte(keys);
-        let mut hands = Vec::with_capacity(PARTS);
-        let mut rest = dealt.as_slice();
+        let (sorted_indices, ends) = sort_by_first_byte(keys);
+        let mut batches = Vec::with_capacity(PARTS);
+        let mut rest = sorted_indices.as_slice();
         let mut start = 0;
-        for (part, end) in self.parts.iter_mut().zip(ends) {
-            let (hand, others) = rest.split_at(end - start);
-            (rest, start) = (others, end);
-            if !hand.is_empty() {
-                hands.push((part, hand));
+        for (subtrie, end) in self.parts.iter_mut().zip(ends) {
+            let (indices, remaining) = rest.split_at(end - start);
+            rest = remaining;
+            start = end;
+            if !indices.is_empty() {
+                batches.push((subtrie, indices));
             }
         }
-        hands.into_par_iter().try_for_each(|(part, hand)| {
-            for some in hand.chunks(WARM_OPERATIONS) {
-                part.warm(some.iter().map(|index| &keys[*index as usize]));
-                for index in some {
+        batches.into_par_iter().try_for_each(|(subtrie, indices)| {
+            for chunk in indices.chunks(WARM_OPERATIONS) {
+                subtrie.warm(chunk.iter().map(|index| &keys[*index as usize]));
+                for index in chunk {
                     let index = *index as usize;
-                    change(part, &keys[index], index)?;
+                    change(subtrie, &keys[index], index)?;
                 }
             }
             Ok(())
         })
     }
 
-    /// Hashes pending changes and returns the root. `prepare` is called on the dirty parts first.
+    /// Hashes pending changes and returns the root. `prepare` is called on the dirty subtries
+    /// first.
     pub(crate) fn hash(&mut self, prepare: impl Fn(&mut [&mut Subtrie<L>]) + Sync) -> B256 {
         self.hash_parts(|_| true, prepare);
         for (index, row) in self.rows.iter_mut().enumerate() {
@@ -139,52 +144,52 @@ impl<L: Leaf> Forest<L> {
         self.whole.root_hash()
     }
 
-    /// Hashes the pending changes of the `wanted` parts, without joining them.
+    /// Hashes the pending changes of the `wanted` subtries, without joining them.
     pub(crate) fn hash_parts(
         &mut self,
         wanted: impl Fn(u8) -> bool,
         prepare: impl Fn(&mut [&mut Subtrie<L>]) + Sync,
     ) {
-        let mut parts = Vec::new();
+        let mut subtries = Vec::new();
         let mut tops = Vec::new();
-        let mut marks = 0;
-        for (index, (part, top)) in self.parts.iter_mut().zip(&mut self.tops).enumerate() {
-            if part.is_dirty() && wanted(index as u8) {
+        let mut dirty_count = 0;
+        for (index, (subtrie, top)) in self.parts.iter_mut().zip(&mut self.tops).enumerate() {
+            if subtrie.is_dirty() && wanted(index as u8) {
                 self.rows_stale |= 1 << (index / ROW);
-                marks += part.marks();
-                parts.push(part);
+                dirty_count += subtrie.marks();
+                subtries.push(subtrie);
                 tops.push(top);
             }
         }
-        let hash = |scratch: &mut HashBuffers, (parts, tops): Group<'_, '_, L>| {
-            prepare(parts);
-            for (top, new) in tops.iter_mut().zip(Subtrie::hash_group(parts, scratch)) {
+        let hash = |buffers: &mut HashBuffers, (subtries, tops): Group<'_, '_, L>| {
+            prepare(subtries);
+            for (top, new) in tops.iter_mut().zip(Subtrie::hash_group(subtries, buffers)) {
                 **top = new;
             }
         };
-        if parts.len() < PARALLEL_PARTS {
-            hash(&mut HashBuffers::new(), (&mut parts, &mut tops));
+        if subtries.len() < PARALLEL_PARTS {
+            hash(&mut HashBuffers::new(), (&mut subtries, &mut tops));
         } else {
-            groups(&mut parts, &mut tops, marks)
+            groups(&mut subtries, &mut tops, dirty_count)
                 .into_par_iter()
                 .for_each_init(HashBuffers::new, hash);
         }
     }
 
-    /// Top of a part as of its last hashing.
+    /// Returns the root node of a subtrie as of its last hashing.
     pub(crate) fn top(&self, prefix: u8) -> &SubtrieTop {
         &self.tops[usize::from(prefix)]
     }
 
-    /// Replaces a part. `part` must be hashed, and `top` must be the result of that hashing.
-    pub(crate) fn replace_part(&mut self, prefix: u8, part: Subtrie<L>, top: SubtrieTop) {
+    /// Replaces a subtrie. `subtrie` must be hashed, and `top` must be the result of that hashing.
+    pub(crate) fn replace_part(&mut self, prefix: u8, subtrie: Subtrie<L>, top: SubtrieTop) {
         let index = usize::from(prefix);
-        self.parts[index] = part;
+        self.parts[index] = subtrie;
         self.tops[index] = top;
         self.rows_stale |= 1 << (index / ROW);
     }
 
-    /// The nodes from the root towards `key`; the forest must be hashed.
+    /// Returns the proof nodes for `key`. The trie must be hashed.
     pub(crate) fn prove(&self, key: &B256) -> Vec<Bytes> {
         let mut nodes = Vec::new();
         let mut start = 0;
@@ -204,40 +209,42 @@ impl<L: Leaf> Forest<L> {
     }
 }
 
-/// Parts that are hashed together, and the places of their tops.
+/// Subtries that are hashed together, and the destinations of their root nodes.
 type Group<'g, 'f, L> = (&'g mut [&'f mut Subtrie<L>], &'g mut [&'f mut SubtrieTop]);
 
-/// Divides parts into groups, each large enough to fill batches, small enough to stay in the cache,
-/// and all together enough to keep every thread busy.
+/// Divides subtries into groups, each large enough to fill batches, small enough to stay in the
+/// cache, and all together enough to keep every thread busy.
 fn groups<'g, 'f, L: Leaf>(
-    mut parts: &'g mut [&'f mut Subtrie<L>],
+    mut subtries: &'g mut [&'f mut Subtrie<L>],
     mut tops: &'g mut [&'f mut SubtrieTop],
-    marks: usize,
+    dirty_count: usize,
 ) -> Vec<Group<'g, 'f, L>> {
-    let target = (marks / (4 * rayon::current_num_threads())).clamp(1, GROUP_MARKS);
+    let target = (dirty_count / (4 * rayon::current_num_threads())).clamp(1, GROUP_MARKS);
     let mut groups = Vec::new();
-    while !parts.is_empty() {
+    while !subtries.is_empty() {
         let mut len = 0;
         let mut sum = 0;
-        while len < parts.len() && sum < target {
-            sum += parts[len].marks().max(1);
+        while len < subtries.len() && sum < target {
+            sum += subtries[len].marks().max(1);
             len += 1;
         }
-        let (group, rest) = parts.split_at_mut(len);
+        let (group, rest) = subtries.split_at_mut(len);
         let (group_tops, rest_tops) = tops.split_at_mut(len);
         groups.push((group, group_tops));
-        (parts, tops) = (rest, rest_tops);
+        subtries = rest;
+        tops = rest_tops;
     }
     groups
 }
 
-/// Computes the state root from the tops of a [`Forest`]'s 256 parts.
+/// Computes the state root from the tops of a [`Forest`]'s 256 subtries.
 pub(crate) fn assemble(tops: &[SubtrieTop]) -> B256 {
     let rows: Vec<SubtrieTop> = tops.chunks(ROW).map(|row| join(row, 1)).collect();
     join(&rows, 0).root_hash()
 }
 
-/// Joins the 16 tops for the nibble at `depth` into their parent's top.
+/// Joins 16 sibling nodes, one for each value of the nibble at `depth`, into their parent node. An
+/// only child takes its parent's place.
 pub(crate) fn join(tops: &[SubtrieTop], depth: usize) -> SubtrieTop {
     let mut occupied = tops.iter().filter(|top| **top != SubtrieTop::Empty);
     let (Some(first), second) = (occupied.next(), occupied.next()) else {
@@ -246,16 +253,16 @@ pub(crate) fn join(tops: &[SubtrieTop], depth: usize) -> SubtrieTop {
     if second.is_none() {
         return first.clone();
     }
-    let mut message = Vec::new();
-    encode_join(tops, depth, &mut message);
+    let mut rlp = Vec::new();
+    encode_join(tops, depth, &mut rlp);
     let key = first.key().map_or(B256::ZERO, |key| encode::truncate_key(key, depth));
-    SubtrieTop::Branch { key, depth, node: NodeRef::to(&message) }
+    SubtrieTop::Branch { key, depth, node: NodeRef::to(&rlp) }
 }
 
-fn encode_join(tops: &[SubtrieTop], depth: usize, message: &mut Vec<u8>) {
+fn encode_join(tops: &[SubtrieTop], depth: usize, rlp: &mut Vec<u8>) {
     let mut child = Vec::new();
     let refs: Vec<_> = tops.iter().map(|top| top.node_ref(depth + 1, &mut child)).collect();
-    encode::branch(|digit| refs[digit], message);
+    encode::branch(|digit| refs[digit], rlp);
 }
 
 /// Appends the proof nodes that [`join`] produces for `tops`, and returns the index of the top to
@@ -276,11 +283,11 @@ fn prove_join(
     let mut branch = Vec::new();
     encode_join(tops, depth, &mut branch);
     if depth > *start {
-        let other = tops[first].key()?;
+        let existing_key = tops[first].key()?;
         let mut extension = Vec::new();
-        encode::extension(other, *start, depth, &NodeRef::to(&branch), &mut extension);
+        encode::extension(existing_key, *start, depth, &NodeRef::to(&branch), &mut extension);
         nodes.push(encode::to_bytes(&extension));
-        if common_prefix(key, other) < depth {
+        if common_prefix(key, existing_key) < depth {
             return None;
         }
     }
@@ -304,11 +311,11 @@ fn sort_by_first_byte(keys: &[B256]) -> (Vec<u32>, [usize; PARTS]) {
         total += *end;
         *end = total;
     }
-    let mut dealt = vec![0; keys.len()];
+    let mut sorted_indices = vec![0; keys.len()];
     for (index, key) in keys.iter().enumerate() {
-        let place = &mut next[usize::from(key.0[0])];
-        dealt[*place] = index as u32;
-        *place += 1;
+        let position = &mut next[usize::from(key.0[0])];
+        sorted_indices[*position] = index as u32;
+        *position += 1;
     }
-    (dealt, ends)
+    (sorted_indices, ends)
 }

@@ -1,11 +1,12 @@
-//! Proofs that an account or a slot has a value, or that there is none (EIP-1186).
+//! Merkle proofs of inclusion and exclusion for accounts and storage slots (EIP-1186).
 
 use crate::{
     StateTrie, TrieError,
+    account_leaf::{AccountLeaf, Extras},
     arena::Kind,
-    cold::StateContext,
     encode::{self, NodeRef, common_prefix, nibble},
-    leaf::{AccountLeaf, Extras, Leaf},
+    leaf::Leaf,
+    state_context::StateContext,
     storage_trie::{StorageTrie, slot_key},
     subtrie::{LEAVES_THERE, Subtrie},
 };
@@ -14,8 +15,8 @@ use alloy_trie::EMPTY_ROOT_HASH;
 use blockraft_primitives::{Account, AccountProof, SlotProof};
 
 impl StateTrie {
-    /// Proves an account and some of its slots against [`Self::root`]. Hashes pending changes
-    /// first.
+    /// Returns the Merkle proofs of an account and some of its slots against [`Self::root`]. Hashes
+    /// pending changes first.
     ///
     /// # Errors
     /// Fails if a stub cannot be reloaded.
@@ -33,7 +34,7 @@ impl StateTrie {
         })
     }
 
-    /// The account as of the last update.
+    /// Returns the account as of the last update, reloading evicted nodes as needed.
     ///
     /// # Errors
     /// Fails if a stub cannot be reloaded.
@@ -47,8 +48,8 @@ impl StateTrie {
         self.touched_keys += 1 + slots.len() as u64;
         let context =
             StateContext { source: self.source.as_deref(), account: None, clock: self.clock };
-        let reveal_slots = |leaf: &mut AccountLeaf, extras: &mut Extras| {
-            if let Some(storage) = leaf.clean_storage_mut(extras) {
+        let reveal_slots = |leaf: &mut AccountLeaf, side_table: &mut Extras| {
+            if let Some(storage) = leaf.clean_storage_mut(side_table) {
                 let context = context.of_storage(*key);
                 slots.iter().try_for_each(|slot| storage.reveal(slot, &context))?;
             }
@@ -67,13 +68,12 @@ fn prove_slot(storage: Option<&StorageTrie>, slot: U256) -> SlotProof {
     }
 }
 
-/// Proofs.
 impl<L: Leaf> Subtrie<L> {
-    /// Adds the nodes from the root towards `key`, as far as they exist; the trie must be hashed.
+    /// Appends the proof nodes on the path from the root towards `key`. The trie must be hashed.
     /// Nodes that are inlined in their parents are not repeated.
     pub(crate) fn prove(&self, key: &B256, mut start: usize, nodes: &mut Vec<Bytes>) {
         assert!(!self.root_dirty, "a proof is taken from a hashed trie");
-        let mut message = Vec::new();
+        let mut rlp = Vec::new();
         let mut value = Vec::new();
         let mut node = self.root.kind();
         let mut is_root = start == 0;
@@ -84,21 +84,21 @@ impl<L: Leaf> Subtrie<L> {
                 Kind::Leaf(index) => {
                     let leaf = &self.arena.leaves[index as usize];
                     leaf.encode_value(&self.side, &mut value);
-                    encode::leaf(leaf.key(), start, &value, &mut message);
-                    nodes.push(encode::to_bytes(&message));
+                    encode::leaf(leaf.key(), start, &value, &mut rlp);
+                    nodes.push(encode::to_bytes(&rlp));
                     return;
                 }
                 Kind::Branch(index) => {
                     let branch = &self.arena.branches[index as usize];
                     let depth = usize::from(branch.depth);
-                    self.encode_branch(index, &mut message);
-                    let branch_rlp = encode::to_bytes(&message);
+                    self.encode_branch(index, &mut rlp);
+                    let branch_rlp = encode::to_bytes(&rlp);
                     if depth > start {
-                        let other = self.any_key(node);
-                        let branch_ref = NodeRef::to(&message);
-                        encode::extension(other, start, depth, &branch_ref, &mut message);
-                        nodes.push(encode::to_bytes(&message));
-                        if common_prefix(key, other) < depth || branch_ref.is_inline() {
+                        let existing_key = self.any_key(node);
+                        let branch_ref = NodeRef::to(&rlp);
+                        encode::extension(existing_key, start, depth, &branch_ref, &mut rlp);
+                        nodes.push(encode::to_bytes(&rlp));
+                        if common_prefix(key, existing_key) < depth || branch_ref.is_inline() {
                             return;
                         }
                         nodes.push(branch_rlp);

@@ -9,25 +9,19 @@
 //! ```
 
 use crate::{
-    arena::{Kind, Node},
-    encode::{KEY_NIBBLES, NodeRef},
-    leaf::{Leaf, SlotLeaf},
-    memory::Tick,
-    parallel::{Forest, ROW},
+    encode::NodeRef,
     source::{Span, TriePath},
-    subtrie::Subtrie,
 };
-use alloy_primitives::B256;
 
 /// Maximum weight of a light node, which bounds the flat state reads needed to reload one. A higher
 /// value would shrink the table but slow down access to cold keys.
 const LIGHT_WEIGHT_MAX: u8 = 64;
 const CHILD_BYTES: usize = 1 + 32;
 
-/// The new content of the table below a path.
+/// A replacement of all records in the on-disk branch table below one trie path.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecordUpdate {
-    /// All records whose path starts with this are replaced.
+    /// The path prefix whose records are replaced.
     pub prefix: TriePath,
     /// The new records, sorted by path. `None` keeps the existing records that start with that
     /// path.
@@ -51,7 +45,7 @@ impl Weight {
     }
 }
 
-/// The children of a branch, by nibble.
+/// A heavy branch as stored on disk: the reference and weight of each child, indexed by nibble.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Record(pub(crate) [Option<(NodeRef, Weight)>; 16]);
 
@@ -93,7 +87,7 @@ impl Record {
         (rest.is_empty() && mask.count_ones() >= 2).then_some(Self(children))
     }
 
-    fn weight(&self) -> Weight {
+    pub(crate) fn weight(&self) -> Weight {
         self.0.iter().flatten().fold(Weight::ZERO, |sum, (_, weight)| sum.plus(*weight))
     }
 }
@@ -107,127 +101,10 @@ impl RecordUpdate {
         self.records.push((span.path(), None));
     }
 
-    /// Adds a record, if its children make a heavy branch.
-    fn put(&mut self, span: &Span, record: &Record) {
+    /// Adds a record if it has at least two children and their total weight is heavy.
+    pub(crate) fn put(&mut self, span: &Span, record: &Record) {
         if record.0.iter().flatten().count() >= 2 && record.weight().is_heavy() {
             self.records.push((span.path(), Some(record.encode())));
-        }
-    }
-}
-
-impl<L: Leaf> Subtrie<L> {
-    /// The weight of a node of a hashed trie. Branches remember theirs until something below them
-    /// changes.
-    pub(crate) fn weight(&mut self, node: Node) -> Weight {
-        let index = match node.kind() {
-            Kind::Empty => return Weight::ZERO,
-            Kind::Leaf(index) => return self.arena.leaves[index as usize].weight(&mut self.side),
-            Kind::Stub(index) => return self.arena.stubs[index as usize].weight,
-            Kind::Branch(index) => index as usize,
-        };
-        let branch = self.arena.branches[index];
-        if branch.weight != Weight::ZERO {
-            return branch.weight;
-        }
-        let mut sum = Weight::ZERO;
-        for place in (branch.run as usize..).take(branch.child_count()) {
-            sum = sum.plus(self.weight(self.arena.children[place]));
-            if sum.is_heavy() {
-                break;
-            }
-        }
-        self.arena.branches[index].weight = sum;
-        sum
-    }
-
-    /// Adds the records of a hashed trie that changed after `since`, and keeps the others.
-    pub(crate) fn records(&mut self, account: Option<B256>, since: Tick, out: &mut RecordUpdate) {
-        assert!(!self.root_dirty, "records are taken from a hashed trie");
-        self.records_below(self.root, account, since, out);
-    }
-
-    fn records_below(
-        &mut self,
-        node: Node,
-        account: Option<B256>,
-        since: Tick,
-        out: &mut RecordUpdate,
-    ) {
-        if !self.weight(node).is_heavy() {
-            return;
-        }
-        let span = Span::new(account, self.any_key(node.kind()), self.depth_of(node));
-        if self.last_change(node).is_none_or(|changed| changed <= since) {
-            return out.keep(&span);
-        }
-        match node.kind() {
-            Kind::Leaf(index) => {
-                self.arena.leaves[index as usize].storage_records(&mut self.side, since, out);
-            }
-            Kind::Branch(index) => {
-                let branch = self.arena.branches[index as usize];
-                let record = Record(std::array::from_fn(|digit| {
-                    branch.has(digit).then(|| {
-                        let place = branch.place(digit);
-                        (
-                            self.arena.child_ref(&branch, digit),
-                            self.weight(self.arena.children[place]),
-                        )
-                    })
-                }));
-                out.put(&span, &record);
-                for place in (branch.run as usize..).take(branch.child_count()) {
-                    self.records_below(self.arena.children[place], account, since, out);
-                }
-            }
-            Kind::Empty | Kind::Stub(_) => unreachable!("these have no last change"),
-        }
-    }
-
-    /// The number of nibbles that all keys below a node are known to share.
-    pub(crate) fn depth_of(&self, node: Node) -> usize {
-        match node.kind() {
-            Kind::Branch(index) => self.arena.branches[index as usize].depth.into(),
-            Kind::Stub(index) => self.arena.stubs[index as usize].depth.into(),
-            Kind::Leaf(_) | Kind::Empty => KEY_NIBBLES,
-        }
-    }
-
-    /// The tick of the last change below a branch, or of an account with storage; `None` for other
-    /// nodes.
-    pub(crate) fn last_change(&self, node: Node) -> Option<Tick> {
-        match node.kind() {
-            Kind::Branch(index) => Some(self.arena.branches[index as usize].changed),
-            Kind::Leaf(index) => self.arena.leaves[index as usize].last_change(&self.side),
-            Kind::Stub(_) | Kind::Empty => None,
-        }
-    }
-}
-
-impl Forest<SlotLeaf> {
-    /// Adds the records of a hashed storage trie that changed after `since`, and those of its two
-    /// upper levels.
-    pub(crate) fn records(&mut self, account: B256, since: Tick, out: &mut RecordUpdate) {
-        let span = Span::storage(account);
-        let mut message = Vec::new();
-        let mut row = |row: usize| {
-            Record(std::array::from_fn(|column| {
-                let prefix = (row * ROW + column) as u8;
-                let node = self.top(prefix).node_ref(2, &mut message)?;
-                let part = self.part_at_mut(prefix);
-                Some((node, part.weight(part.root)))
-            }))
-        };
-        let rows: Vec<Record> = (0..ROW).map(&mut row).collect();
-        let root = Record(std::array::from_fn(|row| {
-            Some((self.row_top(row).node_ref(1, &mut message)?, rows[row].weight()))
-        }));
-        out.put(&span, &root);
-        for (row, record) in rows.iter().enumerate() {
-            out.put(&span.child(row), record);
-            for part in self.row_mut(row) {
-                part.records(Some(account), since, out);
-            }
         }
     }
 }
@@ -235,7 +112,7 @@ impl Forest<SlotLeaf> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use alloy_primitives::hex;
+    use alloy_primitives::{B256, hex};
 
     #[test]
     fn trie_record_encoding_is_stable_and_rejects_malformed_bytes() {

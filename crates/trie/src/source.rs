@@ -1,5 +1,5 @@
-//! The trie's interface to the disk: the flat state, and a table with records of the heavy
-//! branches.
+//! The trie's interface to the disk: the flat state, and the branch table, which holds a record for
+//! each heavy branch.
 
 use crate::{
     TrieError,
@@ -9,8 +9,8 @@ use alloy_primitives::{B256, U256};
 use blockraft_primitives::Account;
 use std::fmt::Debug;
 
-/// The source of the nodes that are not in memory. Ranges are inclusive, and visited in key order
-/// until the visitor returns `false`.
+/// Reads the flat state and the branch table, from which trie nodes that are not in memory are
+/// loaded. Ranges are inclusive, and visited in key order until the visitor returns `false`.
 pub trait TrieSource: Debug + Send + Sync {
     /// Visits the accounts in a range of hashed addresses within one partition; the flag says
     /// whether the account has storage.
@@ -36,16 +36,16 @@ pub trait TrieSource: Debug + Send + Sync {
         visit: &mut dyn FnMut(B256, U256) -> bool,
     ) -> Result<(), TrieError>;
 
-    /// Returns path and value of the table's first record whose path starts with `prefix`, which
-    /// has two nibbles or more.
+    /// Returns the path and value of the branch table's first record whose path starts with
+    /// `prefix`, which has two nibbles or more.
     ///
     /// # Errors
     /// [`TrieError::Source`].
     fn first_record(&self, prefix: &[u8]) -> Result<Option<(TriePath, Vec<u8>)>, TrieError>;
 
-    /// Whether a key in a range has another value in the flat state than it had when the table was
-    /// written. With `account` the range is of its slots; without, it is of accounts, and includes
-    /// their slots.
+    /// Returns whether any key in a range has changed in the flat state since the branch table was
+    /// written. With `account`, the range covers that account's slots; without, it covers accounts,
+    /// including their slots.
     fn is_stale(&self, account: Option<B256>, from: B256, to: B256) -> bool;
 }
 
@@ -53,12 +53,12 @@ pub trait TrieSource: Debug + Send + Sync {
 /// the hashed address.
 pub type TriePath = Vec<u8>;
 
-/// The keys of one trie that share their first nibbles.
+/// The range of all keys in one trie that share a prefix of nibbles.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Span {
     /// The owner of a storage trie; `None` in the account trie.
     pub(crate) account: Option<B256>,
-    /// The lowest key.
+    /// The lowest key in the range: the shared prefix, padded with zeros.
     pub(crate) key: B256,
     /// The number of shared nibbles.
     pub(crate) depth: usize,
@@ -69,24 +69,24 @@ impl Span {
         Self { account, key: encode::truncate_key(key, depth), depth }
     }
 
-    /// The accounts of one partition.
+    /// Returns the range of all accounts in one partition.
     pub(crate) fn partition(prefix: u8) -> Self {
         Self::new(None, &B256::right_padding_from(&[prefix]), 2)
     }
 
-    /// All slots of an account.
+    /// Returns the range of all storage slots of an account.
     pub(crate) fn storage(account: B256) -> Self {
         Self::new(Some(account), &B256::ZERO, 0)
     }
 
-    /// The keys whose next nibble is `digit`.
+    /// Returns the subrange whose next nibble after the shared prefix is `digit`.
     pub(crate) fn child(&self, digit: usize) -> Self {
         let mut key = self.key;
         key.0[self.depth / 2] |= (digit as u8) << if self.depth.is_multiple_of(2) { 4 } else { 0 };
         Self { key, depth: self.depth + 1, ..*self }
     }
 
-    /// The highest key.
+    /// Returns the highest key in the range.
     pub(crate) fn last(&self) -> B256 {
         let mut last = self.key;
         last.0[self.depth.div_ceil(2)..].fill(0xff);
@@ -97,8 +97,9 @@ impl Span {
     }
 
     pub(crate) fn path(&self) -> TriePath {
-        let owner = self.account.iter().flat_map(|key| (0..KEY_NIBBLES).map(|at| nibble(key, at)));
-        let own = (0..self.depth).map(|at| nibble(&self.key, at));
-        owner.chain(own).map(|digit| digit as u8).collect()
+        let owner =
+            self.account.iter().flat_map(|key| (0..KEY_NIBBLES).map(|index| nibble(key, index)));
+        let prefix = (0..self.depth).map(|index| nibble(&self.key, index));
+        owner.chain(prefix).map(|digit| digit as u8).collect()
     }
 }

@@ -2,13 +2,13 @@
 
 use crate::{
     TrieSource,
-    cold::StateContext,
+    account_leaf::{AccountLeaf, Extras},
     error::TrieError,
-    leaf::{AccountLeaf, Extras},
-    memory::{EvictionCursor, Tick},
     parallel::Forest,
+    state_context::StateContext,
     storage_trie::{self, StorageTrie, slot_key},
     subtrie::Subtrie,
+    tick::Tick,
 };
 use alloy_primitives::{Address, B256, U256, keccak256};
 use alloy_trie::EMPTY_ROOT_HASH;
@@ -30,6 +30,14 @@ pub struct StateTrie {
     pub(crate) clock: Tick,
     pub(crate) cursor: EvictionCursor,
     pub(crate) touched_keys: u64,
+}
+
+/// The position of the next eviction step: a partition, and one of the 16 rows of its split storage
+/// tries.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct EvictionCursor {
+    pub(crate) prefix: u8,
+    pub(crate) row: usize,
 }
 
 impl StateTrie {
@@ -60,19 +68,20 @@ impl StateTrie {
         self.touched_keys += diff.key_count() as u64;
         let context =
             StateContext { source: self.source.as_deref(), account: None, clock: self.clock };
-        self.accounts
-            .apply(&keys, |part, key, index| apply(part, key, &diff.accounts[index], &context))
+        self.accounts.apply(&keys, |subtrie, key, index| {
+            apply(subtrie, key, &diff.accounts[index], &context)
+        })
     }
 
-    /// The state root.
+    /// Hashes pending changes and returns the state root.
     pub fn root(&mut self) -> B256 {
         self.accounts.hash(hash_storages)
     }
 
     /// Returns the account as of the last update. The trie must have no stubs.
     pub fn account(&self, address: Address) -> Option<Account> {
-        let (key, part) = self.part_of(address);
-        part.get(&key).map(|leaf| leaf.account(&part.side))
+        let (key, subtrie) = self.part_of(address);
+        subtrie.get(&key).map(|leaf| leaf.account(&subtrie.side))
     }
 
     /// Returns a storage slot as of the last update, or zero if it is unset. The trie must have no
@@ -82,15 +91,15 @@ impl StateTrie {
         storage.map_or(U256::ZERO, |storage| storage.get(&slot_key(slot)))
     }
 
-    /// The root of an account's storage; `None` where there is no account. Hashes pending changes
-    /// first.
+    /// Returns an account's storage root, or `None` if the account does not exist. Hashes pending
+    /// changes first.
     pub fn storage_root(&mut self, address: Address) -> Option<B256> {
         let key = keccak256(address);
-        let part = self.accounts.part_at_mut(key.0[0]);
-        hash_storages(&mut [part]);
-        let part = self.accounts.part(&key);
-        let leaf = part.get(&key)?;
-        Some(leaf.extra(&part.side).map_or(EMPTY_ROOT_HASH, |extra| extra.storage_root))
+        let subtrie = self.accounts.part_at_mut(key.0[0]);
+        hash_storages(&mut [subtrie]);
+        let subtrie = self.accounts.part(&key);
+        let leaf = subtrie.get(&key)?;
+        Some(leaf.extra(&subtrie.side).map_or(EMPTY_ROOT_HASH, |extra| extra.storage_root))
     }
 
     /// Returns the number of accounts in memory.
@@ -103,10 +112,11 @@ impl StateTrie {
         self.accounts
             .parts()
             .iter()
-            .map(|part| {
-                part.leaves()
+            .map(|subtrie| {
+                subtrie
+                    .leaves()
                     .iter()
-                    .filter_map(|leaf| leaf.extra(&part.side)?.storage.as_deref())
+                    .filter_map(|leaf| leaf.extra(&subtrie.side)?.storage.as_deref())
                     .map(StorageTrie::slot_count)
                     .sum::<usize>()
             })
@@ -116,7 +126,7 @@ impl StateTrie {
     /// Returns the trie's memory usage in bytes, including unused vector capacity.
     pub fn memory_bytes(&self) -> usize {
         self.accounts.memory_bytes()
-            + self.accounts.parts().iter().map(|part| part.side.memory_bytes()).sum::<usize>()
+            + self.accounts.parts().iter().map(|subtrie| subtrie.side.memory_bytes()).sum::<usize>()
     }
 
     /// Checks that the state root equals `expected`.
@@ -129,8 +139,8 @@ impl StateTrie {
     }
 
     pub(crate) fn storage_trie(&self, key: &B256) -> Option<&StorageTrie> {
-        let part = self.accounts.part(key);
-        part.get(key)?.extra(&part.side)?.storage.as_deref()
+        let subtrie = self.accounts.part(key);
+        subtrie.get(key)?.extra(&subtrie.side)?.storage.as_deref()
     }
 
     fn part_of(&self, address: Address) -> (B256, &Subtrie<AccountLeaf>) {
@@ -141,36 +151,37 @@ impl StateTrie {
 
 /// Applies the change of one account to its subtrie.
 fn apply(
-    part: &mut Subtrie<AccountLeaf>,
+    subtrie: &mut Subtrie<AccountLeaf>,
     key: &B256,
     diff: &AccountDiff,
     context: &StateContext<'_>,
 ) -> Result<(), TrieError> {
     if diff.change == AccountChange::Deleted {
-        if let Some(mut leaf) = part.remove(key, context)? {
-            leaf.release(&mut part.side);
+        if let Some(mut leaf) = subtrie.remove(key, context)? {
+            leaf.release(&mut subtrie.side);
         }
         return Ok(());
     }
-    let insert = |extras: &mut Extras| {
+    let insert = |side_table: &mut Extras| {
         let AccountChange::Set(account) = &diff.change else { return None };
         let mut leaf = AccountLeaf::new(*key);
-        leaf.set_account(account, extras);
-        write_storage(&mut leaf, diff, extras, context).expect("a new account has nothing to read");
-        leaf.touch(extras, context.clock);
+        leaf.set_account(account, side_table);
+        write_storage(&mut leaf, diff, side_table, context)
+            .expect("a new account has nothing to read");
+        leaf.touch(side_table, context.clock);
         Some(leaf)
     };
-    part.upsert(key, context, insert, |leaf, extras| {
+    subtrie.upsert(key, context, insert, |leaf, side_table| {
         let mut changed = false;
         if let AccountChange::Set(account) = &diff.change
-            && leaf.account(extras) != *account
+            && leaf.account(side_table) != *account
         {
-            leaf.set_account(account, extras);
+            leaf.set_account(account, side_table);
             changed = true;
         }
-        changed |= write_storage(leaf, diff, extras, context)?;
+        changed |= write_storage(leaf, diff, side_table, context)?;
         if changed {
-            leaf.touch(extras, context.clock);
+            leaf.touch(side_table, context.clock);
         }
         Ok(changed)
     })
@@ -181,30 +192,30 @@ fn apply(
 fn write_storage(
     leaf: &mut AccountLeaf,
     diff: &AccountDiff,
-    extras: &mut Extras,
+    side_table: &mut Extras,
     context: &StateContext<'_>,
 ) -> Result<bool, TrieError> {
-    let wiped = diff.storage_wiped && leaf.wipe_storage(extras);
+    let wiped = diff.storage_wiped && leaf.wipe_storage(side_table);
     // Writing zeros to an account without storage changes nothing.
     if diff.storage.is_empty()
-        || !leaf.has_storage(extras) && diff.storage.iter().all(|s| s.value.is_zero())
+        || !leaf.has_storage(side_table) && diff.storage.iter().all(|s| s.value.is_zero())
     {
         return Ok(wiped);
     }
     let context = context.of_storage(leaf.key);
-    leaf.storage_mut(extras).update(&diff.storage, &context)?;
+    leaf.storage_mut(side_table).update(&diff.storage, &context)?;
     Ok(true)
 }
 
 /// Recomputes the dirty storage roots of the accounts in these subtries.
-pub(crate) fn hash_storages(parts: &mut [&mut Subtrie<AccountLeaf>]) {
+pub(crate) fn hash_storages(subtries: &mut [&mut Subtrie<AccountLeaf>]) {
     // Move the storage tries out of the side tables, so that they can be distributed over threads.
     let mut taken = Vec::new();
-    for (number, part) in parts.iter_mut().enumerate() {
-        let extras = &mut part.side;
-        let mut dirty = std::mem::take(&mut extras.dirty);
+    for (number, subtrie) in subtries.iter_mut().enumerate() {
+        let side_table = &mut subtrie.side;
+        let mut dirty = std::mem::take(&mut side_table.dirty);
         for index in dirty.drain(..) {
-            let extra = extras.get_mut(index).expect("only extras that exist are marked");
+            let extra = side_table.get_mut(index).expect("only extras that exist are marked");
             if std::mem::take(&mut extra.storage_dirty) {
                 extra.storage_root = EMPTY_ROOT_HASH;
                 if let Some(storage) = extra.storage.take() {
@@ -212,7 +223,7 @@ pub(crate) fn hash_storages(parts: &mut [&mut Subtrie<AccountLeaf>]) {
                 }
             }
         }
-        extras.dirty = dirty;
+        side_table.dirty = dirty;
     }
     if taken.is_empty() {
         return;
@@ -220,7 +231,8 @@ pub(crate) fn hash_storages(parts: &mut [&mut Subtrie<AccountLeaf>]) {
     let mut storages: Vec<&mut StorageTrie> = taken.iter_mut().map(|t| t.2.as_mut()).collect();
     let roots = storage_trie::hash_storages(&mut storages);
     for ((number, index, storage), root) in taken.into_iter().zip(roots) {
-        let extra = parts[number].side.get_mut(index).expect("only extras that exist are marked");
+        let extra =
+            subtries[number].side.get_mut(index).expect("only extras that exist are marked");
         extra.storage_root = root;
         if !storage.is_empty() {
             extra.storage = Some(storage);

@@ -4,12 +4,13 @@
 use crate::{
     TrieError,
     arena::Kind,
-    cold::{Eviction, StateContext},
     leaf::SlotLeaf,
-    memory::Tick,
-    parallel::{Forest, PARTS},
-    record::{RecordUpdate, Weight},
-    subtrie::{HashBuffers, Subtrie},
+    parallel::{Forest, PARTS, ROW},
+    record::{Record, RecordUpdate, Weight},
+    source::Span,
+    state_context::StateContext,
+    subtrie::{Eviction, HashBuffers, Subtrie},
+    tick::Tick,
 };
 use alloy_primitives::{B256, Bytes, U256, keccak256};
 use blockraft_keccak::hash_all;
@@ -35,7 +36,8 @@ impl Default for StorageTrie {
 }
 
 impl StorageTrie {
-    /// Builds from slots that are sorted by hash and not zero. Nothing is hashed yet.
+    /// Builds a storage trie from non-zero slots that are sorted by hashed key. Nothing is hashed
+    /// yet.
     pub(crate) fn build(leaves: Vec<SlotLeaf>) -> Self {
         let mut trie = Subtrie::build(leaves, (), Tick::ZERO);
         if trie.leaf_count() < SPLIT_SLOTS {
@@ -45,18 +47,18 @@ impl StorageTrie {
         }
     }
 
-    /// Wraps a hashed trie from a source. A large one with stubs is split at its first change, when
-    /// they can be read.
+    /// Wraps a hashed trie that was loaded from disk. A large trie with stubs is split only at its
+    /// first change, when the stubs can be reloaded.
     pub(crate) fn loaded(mut trie: Subtrie<SlotLeaf>) -> Self {
         if trie.leaf_count() < SPLIT_SLOTS || !trie.arena.stubs.is_empty() {
             return Self::Small(trie);
         }
-        let mut forest = split(&mut trie);
-        forest.hash(|_| {});
-        Self::Split(forest)
+        let mut partitioned = split(&mut trie);
+        partitioned.hash(|_| {});
+        Self::Split(partitioned)
     }
 
-    /// Writes slots; zero removes one. Reloads stubs as needed.
+    /// Applies slot changes; a zero value removes the slot. Reloads stubs as needed.
     pub(crate) fn update(
         &mut self,
         changes: &[SlotChange],
@@ -77,8 +79,8 @@ impl StorageTrie {
         }
         match self {
             Self::Small(_) => Ok(()),
-            Self::Split(forest) => forest.apply(&keys, |part, key, index| {
-                set_slot(part, key, changes[index].value, context)
+            Self::Split(partitioned) => partitioned.apply(&keys, |subtrie, key, index| {
+                set_slot(subtrie, key, changes[index].value, context)
             }),
         }
     }
@@ -89,46 +91,47 @@ impl StorageTrie {
         key: &B256,
         context: &StateContext<'_>,
     ) -> Result<(), TrieError> {
-        let part = match self {
+        let subtrie = match self {
             Self::Small(trie) => trie,
-            Self::Split(forest) => forest.part_at_mut(key.0[0]),
+            Self::Split(partitioned) => partitioned.part_at_mut(key.0[0]),
         };
-        part.reveal(key, context).map(drop)
+        subtrie.reveal(key, context).map(drop)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
         match self {
             Self::Small(trie) => trie.is_empty(),
-            Self::Split(forest) => forest.parts().iter().all(Subtrie::is_empty),
+            Self::Split(partitioned) => partitioned.parts().iter().all(Subtrie::is_empty),
         }
     }
 
     pub(crate) fn slot_count(&self) -> usize {
         match self {
             Self::Small(trie) => trie.leaf_count(),
-            Self::Split(forest) => forest.leaf_count(),
+            Self::Split(partitioned) => partitioned.leaf_count(),
         }
     }
 
-    /// The value of a hashed slot, zero where there is none.
+    /// Returns the value of a hashed slot, or zero if it is unset.
     pub(crate) fn get(&self, key: &B256) -> U256 {
         let leaf = match self {
             Self::Small(trie) => trie.get(key),
-            Self::Split(forest) => forest.part(key).get(key),
+            Self::Split(partitioned) => partitioned.part(key).get(key),
         };
         leaf.map_or(U256::ZERO, |leaf| leaf.value)
     }
 
-    /// The weight of a hashed trie.
+    /// Returns the number of slots, saturating at the smallest heavy weight. The trie must be
+    /// hashed.
     pub(crate) fn weight(&mut self) -> Weight {
-        let forest = match self {
+        let partitioned = match self {
             Self::Small(trie) => return trie.weight(trie.root),
-            Self::Split(forest) => forest,
+            Self::Split(partitioned) => partitioned,
         };
         let mut sum = Weight::ZERO;
         for prefix in 0..=u8::MAX {
-            let part = forest.part_at_mut(prefix);
-            sum = sum.plus(part.weight(part.root));
+            let subtrie = partitioned.part_at_mut(prefix);
+            sum = sum.plus(subtrie.weight(subtrie.root));
             if sum.is_heavy() {
                 break;
             }
@@ -136,28 +139,28 @@ impl StorageTrie {
         sum
     }
 
-    /// Adds the records of a hashed trie that changed after `since`.
+    /// Adds to `out` the branch records that changed after `since`. The trie must be hashed.
     pub(crate) fn records(&mut self, account: B256, since: Tick, out: &mut RecordUpdate) {
         match self {
             Self::Small(trie) => trie.records(Some(account), since, out),
-            Self::Split(forest) => forest.records(account, since, out),
+            Self::Split(partitioned) => partitioned.records(account, since, out),
         }
     }
 
     /// Evicts nodes of a hashed trie. A split trie evicts the given row; an unsplit one is evicted
     /// entirely when `row` is 0. Returns whether the trie is split.
-    pub(crate) fn evict(&mut self, row: usize, eviction: &Eviction) -> bool {
+    pub(crate) fn evict(&mut self, row: usize, bounds: &Eviction) -> bool {
         match self {
-            Self::Small(trie) if row == 0 => trie.evict(eviction),
+            Self::Small(trie) if row == 0 => trie.evict(bounds),
             Self::Small(_) => {}
-            Self::Split(forest) => {
-                forest.row_mut(row).par_iter_mut().for_each(|part| part.evict(eviction));
+            Self::Split(partitioned) => {
+                partitioned.row_mut(row).par_iter_mut().for_each(|subtrie| subtrie.evict(bounds));
             }
         }
         matches!(self, Self::Split(_))
     }
 
-    /// The nodes from the root towards a hashed slot; the trie must be hashed.
+    /// Returns the proof nodes for a hashed slot. The trie must be hashed.
     pub(crate) fn prove(&self, key: &B256) -> Vec<Bytes> {
         match self {
             Self::Small(trie) => {
@@ -165,20 +168,48 @@ impl StorageTrie {
                 trie.prove(key, 0, &mut nodes);
                 nodes
             }
-            Self::Split(forest) => forest.prove(key),
+            Self::Split(partitioned) => partitioned.prove(key),
         }
     }
 
     pub(crate) fn memory_bytes(&self) -> usize {
         match self {
             Self::Small(trie) => trie.memory_bytes(),
-            Self::Split(forest) => forest.memory_bytes(),
+            Self::Split(partitioned) => partitioned.memory_bytes(),
         }
     }
 }
 
-/// The storage roots of many accounts, in their order. Small tries are hashed together, large ones
-/// each by all threads.
+impl Forest<SlotLeaf> {
+    /// Adds the records of a hashed storage trie that changed after `since`, and those of its two
+    /// upper levels.
+    pub(crate) fn records(&mut self, account: B256, since: Tick, out: &mut RecordUpdate) {
+        let span = Span::storage(account);
+        let mut rlp = Vec::new();
+        let mut row = |row: usize| {
+            Record(std::array::from_fn(|column| {
+                let prefix = (row * ROW + column) as u8;
+                let node = self.top(prefix).node_ref(2, &mut rlp)?;
+                let subtrie = self.part_at_mut(prefix);
+                Some((node, subtrie.weight(subtrie.root)))
+            }))
+        };
+        let rows: Vec<Record> = (0..ROW).map(&mut row).collect();
+        let root = Record(std::array::from_fn(|row| {
+            Some((self.row_top(row).node_ref(1, &mut rlp)?, rows[row].weight()))
+        }));
+        out.put(&span, &root);
+        for (row, record) in rows.iter().enumerate() {
+            out.put(&span.child(row), record);
+            for subtrie in self.row_mut(row) {
+                subtrie.records(Some(account), since, out);
+            }
+        }
+    }
+}
+
+/// Returns the roots of many storage tries, in order. Small tries are hashed in groups, and each
+/// large one by all threads.
 pub(crate) fn hash_storages(storages: &mut [&mut StorageTrie]) -> Vec<B256> {
     let mut roots = vec![B256::ZERO; storages.len()];
     let mut small = Vec::new();
@@ -190,11 +221,11 @@ pub(crate) fn hash_storages(storages: &mut [&mut StorageTrie]) -> Vec<B256> {
                 small.push(trie);
                 small_roots.push(root);
             }
-            StorageTrie::Split(forest) => large.push((forest, root)),
+            StorageTrie::Split(partitioned) => large.push((partitioned, root)),
         }
     }
-    let hash = |scratch: &mut HashBuffers, (tries, roots): (&mut [&mut _], &mut [&mut B256])| {
-        for (root, top) in roots.iter_mut().zip(Subtrie::hash_group(tries, scratch)) {
+    let hash = |buffers: &mut HashBuffers, (tries, roots): (&mut [&mut _], &mut [&mut B256])| {
+        for (root, top) in roots.iter_mut().zip(Subtrie::hash_group(tries, buffers)) {
             **root = top.root_hash();
         }
     };
@@ -206,16 +237,16 @@ pub(crate) fn hash_storages(storages: &mut [&mut StorageTrie]) -> Vec<B256> {
         let groups = small.par_chunks_mut(GROUP).zip(small_roots.par_chunks_mut(GROUP));
         groups.for_each_init(HashBuffers::new, hash);
     }
-    large.into_par_iter().for_each(|(forest, root)| *root = forest.hash(|_| {}));
+    large.into_par_iter().for_each(|(partitioned, root)| *root = partitioned.hash(|_| {}));
     roots
 }
 
-/// The key of a slot in the trie.
+/// Returns a slot's key in the storage trie: the keccak256 of its number.
 pub(crate) fn slot_key(slot: U256) -> B256 {
     keccak256(slot.to_be_bytes::<32>())
 }
 
-/// Reloads the stubs that would become roots of parts or lie above them.
+/// Reloads the stubs that would become roots of subtries or lie above them.
 fn reveal_upper_levels(
     trie: &mut Subtrie<SlotLeaf>,
     context: &StateContext<'_>,
@@ -233,21 +264,21 @@ fn reveal_upper_levels(
     Ok(())
 }
 
-/// Moves the nodes below the two upper levels into the parts of a forest.
+/// Moves the nodes below the two upper levels into 256 separate subtries.
 fn split(trie: &mut Subtrie<SlotLeaf>) -> Forest<SlotLeaf> {
-    let mut parts = vec![Subtrie::default(); PARTS];
-    let mut todo = vec![trie.root];
-    while let Some(node) = todo.pop() {
+    let mut subtries = vec![Subtrie::default(); PARTS];
+    let mut stack = vec![trie.root];
+    while let Some(node) = stack.pop() {
         match node.kind() {
             Kind::Empty => {}
-            Kind::Branch(index) if trie.depth_of(node) < 2 => todo.extend(trie.children_of(index)),
+            Kind::Branch(index) if trie.depth_of(node) < 2 => stack.extend(trie.children_of(index)),
             kind => {
-                let part = &mut parts[usize::from(trie.any_key(kind)[0])];
-                part.root = trie.move_node(node, part, None);
+                let subtrie = &mut subtries[usize::from(trie.any_key(kind)[0])];
+                subtrie.root = trie.move_node(node, subtrie, None);
             }
         }
     }
-    Forest::from_parts(parts)
+    Forest::from_parts(subtries)
 }
 
 fn set_slot(

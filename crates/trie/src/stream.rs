@@ -3,21 +3,23 @@
 
 use crate::{
     SubtrieRoot, TrieError,
+    account_leaf::encode_account,
     encode::{common_prefix, nibble},
-    leaf::{Leaf, SlotLeaf, encode_account},
-    memory::Tick,
+    leaf::{Leaf, SlotLeaf},
     parallel::join,
     subtrie::{HashBuffers, Subtrie, SubtrieTop},
+    tick::Tick,
 };
 use alloy_primitives::{B256, U256};
 use blockraft_primitives::Account;
 
-/// Leaves that a trie buffers, so that their nodes are hashed in SIMD lanes.
+/// Maximum number of leaves that are buffered, so that their nodes are hashed in SIMD lanes.
 const BUFFERED_LEAVES_MAX: usize = 2048;
-/// A subtrie with fewer leaves is hashed node by node.
+/// Minimum number of leaves for batched hashing. A smaller subtrie is hashed node by node.
 const BATCHED_LEAVES_MIN: usize = 8;
 
-/// Computes the root of one partition. The slots of an account come before the account.
+/// Computes the root of one state trie partition from accounts and slots that arrive in key order.
+/// An account's slots come before the account.
 #[derive(Debug)]
 pub struct RootStream {
     prefix: u8,
@@ -25,22 +27,22 @@ pub struct RootStream {
     slots: SortedTrie,
 }
 
-/// A trie whose leaves arrive in order.
+/// Hashes a trie whose leaves arrive in key order, in bounded memory.
 #[derive(Debug, Default)]
 struct SortedTrie {
-    /// The last leaves, which are not hashed yet.
+    /// The most recent leaves, which are not hashed yet.
     leaves: Vec<EncodedLeaf>,
     edge: OpenBranches,
 }
 
-/// A leaf with its value as the trie stores it.
+/// A leaf whose value is already RLP-encoded.
 #[derive(Clone, Debug, Default)]
 struct EncodedLeaf {
     key: B256,
     value: Vec<u8>,
 }
 
-/// The right edge of a trie whose subtries arrive in order.
+/// The unfinished branches on the right edge of a trie whose subtries arrive in key order.
 #[derive(Debug, Default)]
 struct OpenBranches {
     /// The depth and the finished children of each branch above the last subtrie.
@@ -76,7 +78,7 @@ impl RootStream {
         added.flatten().ok_or(TrieError::LeafOrder { prefix: self.prefix, key })
     }
 
-    /// The root of the accounts so far.
+    /// Returns the partition's root over all accounts that were added.
     pub fn finish(mut self) -> SubtrieRoot {
         SubtrieRoot::new(self.prefix, self.accounts.finish())
     }
@@ -93,7 +95,7 @@ impl SortedTrie {
         Some(())
     }
 
-    /// Returns the top of the trie, and leaves it empty.
+    /// Returns the trie's root node, and resets the hasher.
     fn finish(&mut self) -> SubtrieTop {
         self.hash_subtries(true);
         self.edge.close(0)
@@ -102,8 +104,8 @@ impl SortedTrie {
     /// Moves complete subtries from the buffer to the edge. Unless the trie is complete, stops once
     /// the buffer is half empty, and keeps the last leaf.
     fn hash_subtries(&mut self, is_complete: bool) {
-        let kept = if is_complete { 0 } else { BUFFERED_LEAVES_MAX / 2 };
-        while self.leaves.len() > kept {
+        let retained = if is_complete { 0 } else { BUFFERED_LEAVES_MAX / 2 };
+        while self.leaves.len() > retained {
             // The first leaf's largest subtrie that contains neither an earlier leaf nor one that
             // is yet to come.
             let first = self.leaves[0].key;
@@ -133,7 +135,7 @@ impl Leaf for EncodedLeaf {
         &self.key
     }
 
-    fn encode_value(&self, (): &(), out: &mut Vec<u8>) {
+    fn encode_value(&self, _side_table: &(), out: &mut Vec<u8>) {
         out.clone_from(&self.value);
     }
 }

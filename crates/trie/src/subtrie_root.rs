@@ -3,15 +3,13 @@
 
 use crate::{
     StateTrie, TrieError,
-    builder::BuiltSubtrie,
     parallel::{PARTS, assemble},
-    state_trie::hash_storages,
     subtrie::SubtrieTop,
 };
 use alloy_primitives::B256;
 use std::collections::BTreeSet;
 
-/// The root node of a subtrie. The state root follows from all 256.
+/// The root node of one partition of the state trie. The state root is computed from all 256.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SubtrieRoot {
     prefix: u8,
@@ -23,7 +21,7 @@ impl SubtrieRoot {
         Self { prefix, top }
     }
 
-    /// First byte of the hashed addresses below.
+    /// Returns the first byte of the hashed addresses in this subtrie.
     pub const fn prefix(&self) -> u8 {
         self.prefix
     }
@@ -34,7 +32,7 @@ impl SubtrieRoot {
     }
 }
 
-/// The state root from the roots of all subtries, in any order.
+/// Computes the state root from the roots of all 256 subtries, given in any order.
 ///
 /// # Errors
 /// Fails if a subtrie is missing or duplicated.
@@ -55,17 +53,5 @@ impl StateTrie {
     pub fn subtrie_roots(&mut self) -> Vec<SubtrieRoot> {
         self.root();
         (0..=u8::MAX).map(|p| SubtrieRoot::new(p, self.accounts.top(p).clone())).collect()
-    }
-
-    /// Returns a snapshot of one subtrie, which [`Self::replace_subtrie`] can restore.
-    pub fn copy_subtrie(&mut self, prefix: u8) -> BuiltSubtrie {
-        self.accounts.hash_parts(|p| p == prefix, hash_storages);
-        let top = self.accounts.top(prefix).clone();
-        BuiltSubtrie { prefix, part: self.accounts.parts()[usize::from(prefix)].clone(), top }
-    }
-
-    /// Replaces the subtrie that has the prefix of `built`.
-    pub fn replace_subtrie(&mut self, built: BuiltSubtrie) {
-        self.accounts.replace_part(built.prefix, built.part, built.top);
     }
 }

@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Debug)]
 pub struct WitnessKeys(BTreeMap<B256, AccountKeys>);
 
+/// The slots of one account that a block accesses, and whether the block deletes the account.
 #[derive(Debug, Default)]
 struct AccountKeys {
     is_removed: bool,
@@ -33,7 +34,7 @@ pub struct TrieKey {
 }
 
 impl WitnessKeys {
-    /// The keys of a block that read these accounts and slots and made these changes.
+    /// Collects the hashed keys of a block's reads and of its state diff.
     pub fn new(reads: &BTreeMap<Address, BTreeSet<U256>>, changes: &StateDiff) -> Self {
         let mut accounts = BTreeMap::<B256, AccountKeys>::new();
         for (address, slots) in reads {
@@ -86,11 +87,13 @@ impl WitnessKeys {
 }
 
 impl StateTrie {
-    /// The nodes from the root of a key's trie towards the key. Hashes pending changes first.
+    /// Returns the proof nodes of a key in the account trie or in a storage trie. Hashes pending
+    /// changes first.
     ///
     /// # Errors
     /// Fails if a stub cannot be reloaded.
-    pub fn path_to(&mut self, TrieKey { account, slot }: TrieKey) -> Result<Vec<Bytes>, TrieError> {
+    pub fn path_to(&mut self, key: TrieKey) -> Result<Vec<Bytes>, TrieError> {
+        let TrieKey { account, slot } = key;
         self.root();
         self.reveal(&account, slot.as_slice())?;
         Ok(match slot {
@@ -122,8 +125,8 @@ impl Removals {
         }
     }
 
-    /// A key below each child that may become the only one of its branch, in whatever order a
-    /// client applies the changes.
+    /// Returns a key below each sibling that the removals may leave as its branch's only child, in
+    /// whatever order a client applies the changes.
     fn sibling_keys(self) -> BTreeSet<B256> {
         let key = |(mut position, children): (Nibbles, u16)| {
             position.push(children.trailing_zeros() as u8);

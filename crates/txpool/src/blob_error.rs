@@ -12,7 +12,7 @@ pub enum BlobError {
     /// The sidecar has cell proofs (version 1, EIP-7594) before Osaka.
     #[error("unexpected sidecar version, want: {want}, got: {got}")]
     SidecarVersion {
-        /// The version that the fork requires.
+        /// The sidecar version that the hardfork requires.
         want: u8,
         /// The sidecar's version.
         got: u8,
@@ -22,7 +22,7 @@ pub enum BlobError {
     FeeTooLow {
         /// The transaction's blob fee cap, in wei.
         fee_cap: u128,
-        /// The minimum, in wei.
+        /// The minimum blob gas price, in wei.
         needed: u128,
     },
     /// The transaction has no blob hashes.
@@ -33,13 +33,13 @@ pub enum BlobError {
     TooManyBlobs {
         /// The number of blobs in the transaction.
         have: u64,
-        /// The maximum.
+        /// The maximum number of blobs per transaction.
         permitted: u64,
     },
     /// The number of blobs differs from the number of blob hashes.
     #[error("invalid number of {blobs} blobs compared to {hashes} blob hashes")]
     BlobCount {
-        /// The number in the sidecar.
+        /// The number of blobs in the sidecar.
         blobs: u64,
         /// The number of blob hashes in the transaction.
         hashes: u64,
@@ -47,7 +47,7 @@ pub enum BlobError {
     /// The number of commitments differs from the number of blob hashes.
     #[error("invalid number of {commitments} blob commitments compared to {hashes} blob hashes")]
     CommitmentCount {
-        /// The number in the sidecar.
+        /// The number of commitments in the sidecar.
         commitments: u64,
         /// The number of blob hashes in the transaction.
         hashes: u64,
@@ -65,9 +65,9 @@ pub enum BlobError {
     /// The sidecar has the wrong number of proofs.
     #[error("invalid number of {got} blob proofs expected {expected}")]
     ProofCount {
-        /// The number in the sidecar.
+        /// The number of proofs in the sidecar.
         got: u64,
-        /// One per blob, or 128 per blob from Osaka on.
+        /// The required number of proofs: one per blob, or 128 per blob from Osaka on.
         expected: u64,
     },
     /// KZG verification of the blobs against their commitments failed.

@@ -1,6 +1,6 @@
 //! Stateless validation of raw transactions.
 //!
-//! [`decode`] makes all of them. [`parse`] is the cheap half (1 µs) and [`recover`] the expensive
+//! [`decode`] performs all checks. [`parse`] is the cheap half (1 µs) and [`recover`] the expensive
 //! one (50 µs), for shells that recover on worker threads.
 
 mod blobs;
@@ -53,15 +53,18 @@ pub struct AdmissionRules {
     /// The next block's base fee in wei per gas, if transactions that offer less are rejected
     /// immediately. If `None`, they wait in the pool.
     pub base_fee: Option<u64>,
-    /// The rules that do not depend on the fork.
+    /// The rules that do not depend on the hardfork.
     pub chain: ChainRules,
-    /// The version of the pool's rules: the latest, until the caller sets the cluster's.
+    /// The cluster version that selects the pool's rules. It is the latest until the caller sets
+    /// it.
     pub version: ClusterVersion,
-    /// The accounts that may send and deploy: all, until the caller sets the cluster's lists.
+    /// The accounts that may send transactions and deploy contracts. All may, until the caller sets
+    /// the cluster's allowlists.
     pub allowlists: Allowlists,
     /// Whether blocks have a base fee, which is never zero.
     has_base_fee: bool,
-    /// The maximum code size of a new contract in bytes, if a setting overrides the fork's limit.
+    /// The maximum code size of a new contract in bytes, if a setting overrides the hardfork's
+    /// limit.
     code_size_limit: Option<usize>,
     forks: Forks,
 }
@@ -89,10 +92,10 @@ impl Default for SubmissionRules {
 /// The number of wei in one ether.
 const WEI_PER_ETHER: u128 = 1_000_000_000_000_000_000;
 
-// A new hard fork may change the types, the intrinsic gas or the limits of transactions.
+// A new hardfork may change the types, the intrinsic gas or the limits of transactions.
 const _: () = Hardfork::Amsterdam.assert_newest();
 
-/// Activation flags of the forks that change the admission rules.
+/// Activation flags of the hardforks that change the admission rules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Forks {
     homestead: bool,
@@ -138,15 +141,17 @@ impl AdmissionRules {
         }
     }
 
-    /// Returns the rules of the block at `timestamp` on `parent`, if that block activates a fork
-    /// that changes them. The block gas limit is a setting, so these rules leave it unbounded.
+    /// Returns the rules of the block at `timestamp` on `parent`, if that block activates a
+    /// hardfork that changes them. The block gas limit is a setting, so these rules leave it
+    /// unbounded.
     pub fn of_new_fork(spec: &ChainSpec, parent: &Header, timestamp: u64) -> Option<Self> {
         let options = ClusterOptions { gas_limit: Some(u64::MAX), ..ClusterOptions::default() };
         let rules = Self::at(spec, &Header { timestamp, ..parent.clone() }, &options);
         (rules.forks != Self::at(spec, parent, &options).forks).then_some(rules)
     }
 
-    /// Whether the fork allows a transaction that was admitted under an earlier one.
+    /// Returns whether the current hardfork allows a transaction that was admitted under an earlier
+    /// one.
     pub(crate) fn allow(&self, tx: &Transaction) -> bool {
         let has_gas = || check_amsterdam_gas(tx, recipient_of(tx, tx.signer())).is_ok();
         check_fork(tx, self).is_ok() && (!self.forks.amsterdam || has_gas())
@@ -183,7 +188,7 @@ pub fn parse(raw: &[u8], rules: &AdmissionRules) -> Result<TxEnvelope, PoolError
     Ok(tx)
 }
 
-/// Checks a transaction against the next block's fork and gas limit. The leader repeats this,
+/// Checks a transaction against the next block's hardfork and gas limit. The leader repeats this,
 /// because the gateway may lag.
 pub(crate) fn check_fork(tx: &TxEnvelope, rules: &AdmissionRules) -> Result<(), PoolError> {
     check_type(tx, rules)?;
@@ -208,7 +213,7 @@ pub fn unsigned_sender(tx: &TxEnvelope, rules: &AdmissionRules) -> Option<Addres
     rules.chain.any_sender.then(|| impersonated_sender(tx.signature())).flatten()
 }
 
-/// Performs the steps of [`recover`] that follow signature recovery, for a sender that is already
+/// Performs the steps of [`recover`] that follow sender recovery, for a sender that is already
 /// known, such as one that another member recovered.
 pub fn with_sender(
     tx: TxEnvelope,
@@ -241,8 +246,8 @@ pub const fn rejects_high_s(rules: &AdmissionRules) -> bool {
     rules.forks.homestead
 }
 
-/// The hash of a raw transaction. That of a blob transaction does not cover its blobs; bytes that
-/// do not decode are hashed as they are.
+/// Returns the hash of a raw transaction. A blob transaction's hash does not cover its blobs; bytes
+/// that do not decode are hashed as they are.
 pub fn hash_of(raw: &[u8]) -> B256 {
     if raw.first() == Some(&(TxType::Eip4844 as u8))
         && let Ok(tx) = TxEnvelope::decode_2718(&mut &*raw)
@@ -255,8 +260,8 @@ pub fn hash_of(raw: &[u8]) -> B256 {
 /// Decodes canonical encodings only, so that the hash of the client's bytes is the hash in the
 /// chain.
 fn decode_envelope(raw: &[u8], size_max: usize) -> Result<TxEnvelope, PoolError> {
-    let blobs = raw.first() == Some(&(TxType::Eip4844 as u8));
-    let limit = if blobs { limits::BLOB_TX_SIZE_MAX } else { size_max };
+    let is_blob = raw.first() == Some(&(TxType::Eip4844 as u8));
+    let limit = if is_blob { limits::BLOB_TX_SIZE_MAX } else { size_max };
     if raw.len() > limit {
         let size = raw.len() as u64;
         let limit = limit as u64;
@@ -281,10 +286,10 @@ fn decode_envelope(raw: &[u8], size_max: usize) -> Result<TxEnvelope, PoolError>
     if tx.encoded_2718() != raw {
         return Err(PoolError::Rlp("non-canonical transaction encoding".to_owned()));
     }
-    Ok(if blobs { tx } else { with_raw_hash(tx, keccak256(raw)) })
+    Ok(if is_blob { tx } else { with_raw_hash(tx, keccak256(raw)) })
 }
 
-/// Converts a decoding error, to geth's text where geth has the same case.
+/// Converts a decoding error to a pool error, with geth's message if geth has the same error.
 fn rlp_error(error: Eip2718Error) -> PoolError {
     use alloy_rlp::Error as E;
     let error = match error {
@@ -306,15 +311,15 @@ fn rlp_error(error: Eip2718Error) -> PoolError {
 }
 
 fn check_type(tx: &TxEnvelope, rules: &AdmissionRules) -> Result<(), PoolError> {
-    let forks = &rules.forks;
-    let missing_fork = match tx.tx_type() {
+    let hardforks = &rules.forks;
+    let missing_hardfork = match tx.tx_type() {
         TxType::Legacy => None,
-        TxType::Eip2930 => (!forks.berlin).then_some("Berlin"),
-        TxType::Eip1559 => (!forks.london).then_some("London"),
-        TxType::Eip4844 => (!forks.cancun).then_some("Cancun"),
-        TxType::Eip7702 => (!forks.prague).then_some("Prague"),
+        TxType::Eip2930 => (!hardforks.berlin).then_some("Berlin"),
+        TxType::Eip1559 => (!hardforks.london).then_some("London"),
+        TxType::Eip4844 => (!hardforks.cancun).then_some("Cancun"),
+        TxType::Eip7702 => (!hardforks.prague).then_some("Prague"),
     };
-    missing_fork.map_or(Ok(()), |fork| {
+    missing_hardfork.map_or(Ok(()), |fork| {
         Err(PoolError::TypeBeforeFork { tx_type: tx.ty(), fork: fork.to_owned() })
     })
 }
@@ -340,8 +345,8 @@ fn check_base_fee(tx: &TxEnvelope, rules: &AdmissionRules) -> Result<(), PoolErr
 }
 
 fn check_unprotected(tx: &TxEnvelope, rules: SubmissionRules) -> Result<(), PoolError> {
-    let bare = tx.is_legacy() && tx.chain_id().is_none();
-    if bare && !rules.unprotected { Err(PoolError::Unprotected) } else { Ok(()) }
+    let is_unprotected = tx.is_legacy() && tx.chain_id().is_none();
+    if is_unprotected && !rules.unprotected { Err(PoolError::Unprotected) } else { Ok(()) }
 }
 
 fn check_chain_id(tx: &TxEnvelope, rules: &AdmissionRules) -> Result<(), PoolError> {
@@ -378,28 +383,28 @@ fn check_limits(tx: &TxEnvelope, rules: &AdmissionRules) -> Result<(), PoolError
 
 fn check_gas(tx: &TxEnvelope, rules: &AdmissionRules) -> Result<(), PoolError> {
     let gas = tx.gas_limit();
-    let forks = &rules.forks;
-    let has_cap = forks.osaka && !forks.amsterdam && !rules.chain.any_gas_limit;
+    let hardforks = &rules.forks;
+    let has_cap = hardforks.osaka && !hardforks.amsterdam && !rules.chain.any_gas_limit;
     if has_cap && gas > MAX_TX_GAS_LIMIT_OSAKA {
         return Err(PoolError::GasCap { cap: MAX_TX_GAS_LIMIT_OSAKA, gas });
     }
     check_block_gas(tx, rules)?;
-    if forks.amsterdam {
-        // The part that depends on the sender is checked after recovery.
+    if hardforks.amsterdam {
+        // The part that depends on the sender is checked after sender recovery.
         return check_amsterdam_gas(tx, Recipient::Sender);
     }
     let input = intrinsic_input(tx);
     let rules = IntrinsicRules {
-        homestead: forks.homestead,
-        istanbul: forks.istanbul,
-        shanghai: forks.shanghai,
+        homestead: hardforks.homestead,
+        istanbul: hardforks.istanbul,
+        shanghai: hardforks.shanghai,
     };
     let needed = intrinsic_gas(input, rules);
     if gas < needed {
         return Err(PoolError::IntrinsicGas { gas, needed });
     }
     let needed = floor_gas(tx.input());
-    if forks.prague && gas < needed {
+    if hardforks.prague && gas < needed {
         return Err(PoolError::FloorGas { gas, needed });
     }
     Ok(())

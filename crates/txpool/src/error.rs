@@ -5,77 +5,77 @@ use alloy_primitives::{Address, B256, U256};
 use blockraft_primitives::NodeId;
 use serde::{Deserialize, Serialize};
 
-/// A refusal of one transaction. Every variant's text is what geth answers in the same case
-/// (`core/error.go`, `core/txpool/errors.go`, `core/txpool/validation.go`,
+/// The reason why the pool refuses a transaction. Every variant's message is the one that geth
+/// returns in the same case (`core/error.go`, `core/txpool/errors.go`, `core/txpool/validation.go`,
 /// `core/types/transaction.go`, `internal/ethapi`). Verdicts travel between nodes, so the type is
 /// part of the wire format.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum PoolError {
     // Errors of the encoding.
-    /// The raw transaction is longer than the pool takes.
+    /// The raw transaction exceeds the pool's size limit.
     #[error("oversized data: transaction size {size}, limit {limit}")]
     Oversized {
-        /// Bytes.
+        /// Size of the raw transaction, in bytes.
         size: u64,
-        /// Bytes.
+        /// Maximum transaction size, in bytes.
         limit: u64,
     },
-    /// Empty, or only a type byte.
+    /// The raw transaction is empty, or has only a type byte.
     #[error("typed transaction too short")]
     TooShort,
-    /// Not the RLP of a transaction.
+    /// The bytes are not a valid RLP encoding of a transaction.
     #[error("rlp: {0}")]
     Rlp(String),
-    /// A type that no rule knows (EIP-2718).
+    /// The transaction type is unknown (EIP-2718).
     #[error("transaction type not supported")]
     UnknownType,
-    /// A type that is known and not taken here.
+    /// The transaction type is known, but this pool does not accept it.
     #[error("transaction type not supported: tx type {tx_type} not supported by this pool")]
     UnsupportedType {
         /// EIP-2718 type byte.
         tx_type: u8,
     },
-    /// A transaction type of a later fork.
+    /// The transaction type belongs to a hardfork that is not active yet.
     #[error("transaction type not supported: type {tx_type} rejected, pool not yet in {fork}")]
     TypeBeforeFork {
         /// EIP-2718 type byte.
         tx_type: u8,
-        /// The fork that brings it.
+        /// The hardfork that introduces the type.
         fork: String,
     },
     /// A legacy transaction without a chain id (EIP-155).
     #[error("only replay-protected (EIP-155) transactions allowed over RPC")]
     Unprotected,
-    /// Signed for another chain.
+    /// The transaction is signed for another chain.
     #[error("invalid sender: invalid chain id for signer: have {have} want {want}")]
     ChainId {
-        /// The transaction's.
+        /// The transaction's chain id.
         have: u64,
-        /// This chain's.
+        /// This chain's id.
         want: u64,
     },
     /// The signature is malformed, or has a high s (EIP-2).
     #[error("invalid sender: invalid transaction v, r, s values")]
     Signature,
 
-    // Errors by the rules of the fork.
-    /// Init code longer than a creation may have (EIP-3860).
+    // Violations of the hardfork's rules.
+    /// The init code exceeds its size limit (EIP-3860).
     #[error("max initcode size exceeded: code size {size}, limit {limit}")]
     InitCode {
-        /// Bytes.
+        /// Size of the init code, in bytes.
         size: u64,
-        /// Bytes.
+        /// Maximum size of init code, in bytes.
         limit: u64,
     },
-    /// More gas than one transaction may ask for (EIP-7825).
+    /// The gas limit exceeds the cap per transaction (EIP-7825).
     #[error("transaction gas limit too high (cap: {cap}, tx: {gas})")]
     GasCap {
-        /// The cap.
+        /// The maximum gas limit of a transaction.
         cap: u64,
         /// The transaction's gas limit.
         gas: u64,
     },
-    /// More gas than a block has.
+    /// The transaction's gas limit exceeds the block gas limit.
     #[error("exceeds block gas limit")]
     BlockGasLimit,
     /// A tip above the fee cap (EIP-1559).
@@ -84,7 +84,7 @@ pub enum PoolError {
     /// The nonce cannot be raised any more (EIP-2681).
     #[error("nonce has max value")]
     NonceMax,
-    /// Less gas than the transaction costs before anything runs.
+    /// The gas limit is below the transaction's intrinsic gas.
     #[error("intrinsic gas too low: gas {gas}, minimum needed {needed}")]
     IntrinsicGas {
         /// The transaction's gas limit.
@@ -92,7 +92,7 @@ pub enum PoolError {
         /// The minimum gas limit.
         needed: u64,
     },
-    /// Less gas than the transaction's data costs at least (EIP-7623).
+    /// The gas limit is below the floor cost of the transaction's data (EIP-7623).
     #[error("insufficient gas for floor data gas cost: gas {gas}, minimum needed {needed}")]
     FloorGas {
         /// The transaction's gas limit.
@@ -100,63 +100,65 @@ pub enum PoolError {
         /// The minimum gas limit.
         needed: u64,
     },
-    /// A set-code transaction that sets nothing (EIP-7702).
+    /// A set-code transaction has an empty authorization list (EIP-7702).
     #[error("set code tx must have at least one authorization tuple")]
     NoAuthorization,
 
-    // Errors by state and pool.
-    /// In the pool already. A gateway answers this with the hash, as a success.
+    // Errors that depend on the state and the pool.
+    /// The transaction is already in the pool. A gateway treats this as a success, and responds
+    /// with the hash.
     #[error("already known")]
     AlreadyKnown,
-    /// The nonce is used.
+    /// The sender has already used the nonce.
     #[error("nonce too low: next nonce {next}, tx nonce {nonce}")]
     NonceTooLow {
         /// The sender's nonce in the state.
         next: u64,
-        /// The transaction's.
+        /// The transaction's nonce.
         nonce: u64,
     },
-    /// Too far beyond the first nonce that the pool does not have; only in cluster version 1.
+    /// The nonce is too far beyond the sender's first missing nonce. This occurs only in cluster
+    /// version 1.
     #[error("nonce too high: tx nonce {nonce}, gapped nonce {gapped}")]
     NonceTooHigh {
-        /// The transaction's.
+        /// The transaction's nonce.
         nonce: u64,
-        /// The first nonce that is missing.
+        /// The sender's first nonce that is missing from the pool.
         gapped: u64,
     },
-    /// The sender cannot pay for the transaction alone.
+    /// The transaction's cost exceeds the sender's balance.
     #[error(
         "insufficient funds for gas * price + value: balance {balance}, tx cost {cost}, overshot {}",
         shortfall(.cost, .balance)
     )]
     Funds {
-        /// Wei.
+        /// The sender's balance, in wei.
         balance: U256,
-        /// Gas limit times fee cap plus value, wei.
+        /// The maximum cost in wei: gas limit times fee cap, plus value.
         cost: U256,
     },
-    /// The sender cannot pay for it beside what it has in the pool.
+    /// The sender cannot pay for the transaction in addition to its pooled ones.
     #[error(
         "insufficient funds for gas * price + value: balance {balance}, queued cost {queued}, tx cost {cost}, overshot {}",
         shortfall(&.queued.saturating_add(*.cost), .balance)
     )]
     QueuedFunds {
-        /// Wei.
+        /// The sender's balance, in wei.
         balance: U256,
-        /// Cost of the sender's transactions in the pool, wei.
+        /// Cost of the sender's transactions in the pool, in wei.
         queued: U256,
-        /// Gas limit times fee cap plus value, wei.
+        /// The maximum cost in wei: gas limit times fee cap, plus value.
         cost: U256,
     },
-    /// The sender cannot pay for the replacement beside what it has in the pool.
+    /// The sender cannot pay for the replacement in addition to its other pooled transactions.
     #[error(
         "insufficient funds for gas * price + value: balance {balance}, queued cost {queued}, tx bumped {bump}, overshot {}",
         shortfall(&.queued.saturating_add(*.bump), .balance)
     )]
     BumpedFunds {
-        /// Wei.
+        /// The sender's balance, in wei.
         balance: U256,
-        /// Cost of the sender's transactions in the pool, wei.
+        /// Cost of the sender's transactions in the pool, in wei.
         queued: U256,
         /// The additional cost of the replacement, in wei.
         bump: U256,
@@ -164,23 +166,23 @@ pub enum PoolError {
     /// Another transaction has this nonce, and this one does not pay 10 % more.
     #[error("replacement transaction underpriced")]
     ReplacementUnderpriced,
-    /// The sender has as many transactions in the pool as one may.
+    /// The sender has reached its limit of pooled transactions.
     #[error("account limit exceeded: pooled {pooled} txs")]
     AccountLimit {
-        /// Transactions of the sender.
+        /// The number of the sender's transactions in the pool.
         pooled: u64,
     },
     /// The pool has no room.
     #[error("txpool is full")]
     PoolFull,
 
-    // Errors by the options of the node that was asked.
+    // Errors that depend on the options of the receiving node.
     /// The gas costs more than the node's fee cap.
     #[error("tx fee ({} ether) exceeds the configured cap ({} ether)", ether(.fee), ether(.cap))]
     FeeCap {
-        /// Gas limit times fee cap, wei.
+        /// The maximum gas fee in wei: gas limit times fee cap.
         fee: U256,
-        /// Wei.
+        /// The node's cap on a transaction's gas fee, in wei.
         cap: U256,
     },
 
@@ -211,7 +213,7 @@ pub enum PoolError {
     /// The cost exceeds all ether, so no sender can pay it.
     #[error("insufficient funds for gas * price + value: tx cost {cost}")]
     Unpayable {
-        /// Gas limit times fee cap plus value, wei.
+        /// The maximum cost in wei: gas limit times fee cap, plus value.
         cost: U256,
     },
     /// The gas price is zero.
@@ -220,9 +222,9 @@ pub enum PoolError {
     /// The priority fee is below the cluster's minimum.
     #[error("transaction gas price below minimum: gas tip cap {tip}, minimum needed {needed}")]
     PriorityFee {
-        /// Wei a gas.
+        /// The transaction's priority fee, in wei per gas.
         tip: u128,
-        /// Wei a gas.
+        /// The minimum priority fee, in wei per gas.
         needed: u128,
     },
     /// The fee cap is below the next block's base fee.
@@ -230,9 +232,9 @@ pub enum PoolError {
         "max fee per gas less than block base fee: maxFeePerGas: {fee_cap}, baseFee: {base_fee}"
     )]
     BelowBaseFee {
-        /// Wei a gas.
+        /// The transaction's fee cap, in wei per gas.
         fee_cap: u128,
-        /// Wei a gas.
+        /// The next block's base fee, in wei per gas.
         base_fee: u64,
     },
     /// The sender's own authorization (EIP-7702) has the nonce of one of its pooled transactions.
@@ -251,7 +253,7 @@ pub enum PoolError {
 
 impl PoolError {
     /// Returns whether a transaction rejected by this stateless check may become valid after a
-    /// later block, because a fork or setting changes the rule.
+    /// later block, because a hardfork or setting changes the rule.
     pub const fn may_pass_later(&self) -> bool {
         matches!(
             self,
@@ -269,12 +271,12 @@ impl PoolError {
     }
 }
 
-/// The missing amount, wei.
+/// Returns the amount by which `need` exceeds `balance`, in wei.
 fn shortfall(need: &U256, balance: &U256) -> U256 {
     need.saturating_sub(*balance)
 }
 
-/// Ether with two places.
+/// Formats an amount of wei as ether with two decimal places.
 fn ether(wei: &U256) -> String {
     const HUNDREDTH: u64 = 10_000_000_000_000_000;
     let hundredths = wei.saturating_add(U256::from(HUNDREDTH / 2)) / U256::from(HUNDREDTH);
@@ -282,10 +284,10 @@ fn ether(wei: &U256) -> String {
     format!("{whole}.{part:02}")
 }
 
-/// Why a node does not take a batch of transactions. It has checked none of them.
+/// The reason why a node refuses a whole batch of transactions, without a verdict on any of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum Refusal {
-    /// Another node leads, or none: nothing was proposed, so the batch may be sent elsewhere at
+    /// This node is not the leader: nothing was proposed, so the batch may be sent elsewhere at
     /// once.
     #[error("this node does not lead")]
     NotLeader {
@@ -295,11 +297,11 @@ pub enum Refusal {
     /// Too many transactions wait for a verdict: nothing was proposed.
     #[error("too many transactions wait for a verdict")]
     QueueFull,
-    /// More than fits into one `Admit` entry: the gateway cuts its batches smaller.
+    /// The batch does not fit into one `Admit` entry. The gateway must send smaller batches.
     #[error("the batch is larger than one log entry may be")]
     BatchTooLarge,
     /// The batch was proposed and leadership was lost: it may be committed or not. Sending it again
-    /// is safe, because a transaction that is in the pool answers [`PoolError::AlreadyKnown`].
+    /// is safe, because a transaction that is in the pool results in [`PoolError::AlreadyKnown`].
     #[error("the outcome is unknown")]
     OutcomeUnknown,
     /// The leader could not read the senders' accounts: nothing was proposed. A gateway of an

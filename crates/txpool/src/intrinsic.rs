@@ -37,7 +37,7 @@ pub struct IntrinsicInput<'a> {
     pub authorizations: u64,
 }
 
-/// Which repricings are in force.
+/// Activation flags of the hardforks that change intrinsic gas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IntrinsicRules {
     /// EIP-2: a creation costs more.
@@ -68,7 +68,7 @@ pub fn intrinsic_gas(input: IntrinsicInput<'_>, rules: IntrinsicRules) -> u64 {
     gas + input.authorizations * AUTHORIZATION
 }
 
-/// The least gas for a transaction with this data (EIP-7623, from Prague).
+/// Returns the minimum gas for a transaction with this data (EIP-7623, from Prague).
 pub fn floor_gas(data: &[u8]) -> u64 {
     transaction_floor_cost(tokens_in_calldata(data))
 }
@@ -101,7 +101,7 @@ pub enum Recipient {
     Sender,
     /// Another account.
     Other {
-        /// Whether it gets ether.
+        /// Whether the transaction sends ether to the recipient.
         value: bool,
     },
     /// A new contract.

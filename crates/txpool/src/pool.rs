@@ -3,8 +3,8 @@
 //!
 //! It is part of the replicated state machine. [`Pool::admit`] and [`Pool::include`] are called
 //! when a log entry is applied, on every node, and are functions of the pool, the entry and the
-//! replicated state; everything else only reads. [`Pool::restore`] makes the same pool from what
-//! storage kept.
+//! replicated state; everything else only reads. [`Pool::restore`] rebuilds the same pool from the
+//! stored records.
 //!
 //! **Terms**: a transaction is *executable* when the sender's state nonce and all nonces up to its
 //! own are in the pool, else *queued*; *live* when it may still be offered, *retired* when it was
@@ -66,7 +66,7 @@ pub struct Pool {
     by_hash: B256Map<AdmissionId>,
     /// Senders of live transactions.
     senders: Senders,
-    /// When each retired transaction was retired: the index of the log entry that did it.
+    /// Ids of the retired transactions, ordered by the index of the log entry that retired them.
     retired: BTreeSet<(u64, AdmissionId)>,
     /// Each sender's next executable transaction, derived from `senders` on first use. Followers
     /// rarely need it.
@@ -82,7 +82,7 @@ pub struct Pool {
     retired_bytes: usize,
 }
 
-/// A record, and the length, sender and nonce of its transaction.
+/// A stored pool record, with the cached size, sender and nonce of its transaction.
 #[derive(Clone, Debug, PartialEq)]
 struct PoolItem {
     record: PoolRecord,
@@ -99,7 +99,8 @@ struct SenderEdit {
 }
 
 impl SenderEdit {
-    /// Applies `edit` to a sender's queue, if it has one. `edit` returns the slots that it removed.
+    /// Applies `edit` to a sender's queue, if it has one. `edit` returns the transactions that it
+    /// removed.
     fn apply(
         partition: &mut Partition,
         address: Address,
@@ -126,7 +127,7 @@ pub struct SenderContent {
 }
 
 impl Pool {
-    /// An empty pool that has never admitted anything.
+    /// Creates an empty pool that has never admitted a transaction.
     pub fn new() -> Self {
         Self::default()
     }
@@ -160,7 +161,7 @@ impl Pool {
 
     /// The transaction with this id, live or retired.
     pub fn by_id(&self, id: AdmissionId) -> Option<&Transaction> {
-        self.records.get(&id).map(|held| &held.record.transaction)
+        self.records.get(&id).map(|entry| &entry.record.transaction)
     }
 
     /// Returns why the transaction last left the pool without being included, if this process saw
@@ -176,7 +177,7 @@ impl Pool {
         self.senders.get(&sender).map(|s| s.next)
     }
 
-    /// The numbers of executable and of queued transactions.
+    /// Returns the numbers of executable and of queued transactions.
     pub fn status(&self) -> (usize, usize) {
         (self.executable, self.by_hash.len() - self.executable)
     }
@@ -193,7 +194,7 @@ impl Pool {
 
     /// Returns all records by id, including retired ones, as storage keeps them.
     pub fn records(&self) -> impl Iterator<Item = &PoolRecord> {
-        self.records.values().map(|held| &held.record)
+        self.records.values().map(|entry| &entry.record)
     }
 
     /// The id that the next admitted transaction gets.
@@ -201,24 +202,24 @@ impl Pool {
         self.next_id
     }
 
-    /// Transactions held, retired ones included.
+    /// Returns the number of transactions in the pool, including retired ones.
     pub fn len(&self) -> usize {
         self.records.len()
     }
 
-    /// Whether nothing is held.
+    /// Returns whether the pool holds no transaction, live or retired.
     pub fn is_empty(&self) -> bool {
         self.records.is_empty()
     }
 
-    /// Bytes of the raw transactions held, retired ones included.
+    /// Returns the total encoded size of the transactions in bytes, including retired ones.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
     fn put_record(&mut self, record: PoolRecord, bytes: usize) {
-        if let Some(at) = record.replaced_at {
-            self.retired.insert((at, record.id));
+        if let Some(log_index) = record.replaced_at {
+            self.retired.insert((log_index, record.id));
             self.retired_bytes += bytes;
         }
         self.next_id = self.next_id.max(AdmissionId(record.id.0 + 1));
@@ -229,54 +230,55 @@ impl Pool {
     }
 
     fn remove_record(&mut self, id: AdmissionId) -> Option<PoolRecord> {
-        let held = self.records.remove(&id)?;
-        self.bytes -= held.bytes;
-        if let Some(at) = held.record.replaced_at {
-            self.retired.remove(&(at, id));
-            self.retired_bytes -= held.bytes;
+        let entry = self.records.remove(&id)?;
+        self.bytes -= entry.bytes;
+        if let Some(log_index) = entry.record.replaced_at {
+            self.retired.remove(&(log_index, id));
+            self.retired_bytes -= entry.bytes;
         }
-        Some(held.record)
+        Some(entry.record)
     }
 
-    /// Marks a record as retired, after it was removed from its sender's queue. `at` is the index
-    /// of the entry being applied.
-    fn retire_record(&mut self, id: AdmissionId, at: u64, departure: Departure) -> PoolChange {
-        let held = self.records.get_mut(&id).expect("a live transaction has a record");
-        self.departures.record(*held.record.transaction.tx_hash(), departure);
-        held.record.replaced_at = Some(at);
-        self.retired_bytes += held.bytes;
-        self.retired.insert((at, id));
-        PoolChange::Put(held.record.clone())
+    /// Marks a record as retired, after it was removed from its sender's queue. `log_index` is the
+    /// index of the entry being applied.
+    fn retire_record(&mut self, id: AdmissionId, log_index: u64, reason: Departure) -> PoolChange {
+        let entry = self.records.get_mut(&id).expect("a live transaction has a record");
+        self.departures.record(*entry.record.transaction.tx_hash(), reason);
+        entry.record.replaced_at = Some(log_index);
+        self.retired_bytes += entry.bytes;
+        self.retired.insert((log_index, id));
+        PoolChange::Put(entry.record.clone())
     }
 
     /// Inserts the transaction into its sender's queue and returns the one that it replaces.
     fn put_live(&mut self, record: &PoolRecord, state_nonce: u64) -> Option<Slot> {
-        let slot = Slot::new(record);
+        let entry = Slot::new(record);
         let address = record.transaction.signer();
-        self.by_hash.insert(slot.hash, slot.id);
-        self.authorizations.extend(slot.authorizations());
+        self.by_hash.insert(entry.hash, entry.id);
+        self.authorizations.extend(entry.authorizations());
         let sender = self.senders.partition_mut(&address).entry(address);
         let sender = sender.or_insert_with(|| Sender::new(state_nonce));
         let before = sender.summary();
-        let replaced = sender.insert(slot);
+        let replaced = sender.insert(entry);
         let after = sender.summary();
         self.reindex_sender(address, before, after);
-        if let Some(slot) = &replaced {
-            self.unindex(slot);
+        if let Some(entry) = &replaced {
+            self.unindex(entry);
         }
         replaced
     }
 
-    /// Removes a slot that has left its sender's queue from the indexes by hash and by authority.
-    fn unindex(&mut self, slot: &Slot) {
-        self.by_hash.remove(&slot.hash);
-        for authorization in slot.authorizations() {
+    /// Removes a transaction that has left its sender's queue from the indexes by hash and by
+    /// authority.
+    fn unindex(&mut self, entry: &Slot) {
+        self.by_hash.remove(&entry.hash);
+        for authorization in entry.authorizations() {
             self.authorizations.remove(&authorization);
         }
     }
 
-    /// Updates the offers and the count of executable transactions after a change of a sender's
-    /// queue.
+    /// Updates the selection index and the count of executable transactions after a change of a
+    /// sender's queue.
     fn reindex_sender(&mut self, address: Address, before: SenderSummary, after: SenderSummary) {
         if let Some(offers) = self.offers.get_mut() {
             offers.update(address, before, after);
@@ -285,10 +287,10 @@ impl Pool {
     }
 
     /// Updates the indexes after an edit. The caller removes or retires the records of the removed
-    /// slots.
+    /// transactions.
     fn reindex(&mut self, address: Address, edit: &SenderEdit) {
         self.reindex_sender(address, edit.before, edit.after);
-        edit.removed.iter().for_each(|slot| self.unindex(slot));
+        edit.removed.iter().for_each(|entry| self.unindex(entry));
     }
 
     /// Removes a live transaction from its sender's queue and from the indexes. The caller removes

@@ -9,7 +9,7 @@ use blockraft_test_support::CHAIN_ID;
 
 pub(crate) const BLOCK_GAS: u64 = 30_000_000;
 
-/// All forks to Osaka from genesis.
+/// Returns a chain config with all hardforks up to Osaka active from genesis.
 pub(crate) fn osaka() -> ChainConfig {
     network("Osaka", CHAIN_ID).expect("a network of this name")
 }

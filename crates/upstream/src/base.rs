@@ -1,9 +1,15 @@
 //! The upstream's state at the origin block. Values are cached, and concurrent readers of a missing
 //! key share one fetch.
 
+mod holds;
+mod lasting;
+
+pub use lasting::UnloggedValues;
+
+use self::{holds::Holds, lasting::LogProgress};
 use crate::{
-    Call, ForkError, Key, Origin, Record, Retry, UnloggedValues, Upstream, budget,
-    endpoint::Outcome, fetch::Fetcher, holds::Holds, lasting::LogProgress, values::Values,
+    Call, ForkError, Key, Origin, Outcome, Record, Retry, Upstream, budget, fetch::Fetcher,
+    values::Values,
 };
 use alloy_primitives::{Address, B256, Bytes, U256, map::HashMap};
 use arc_swap::ArcSwap;
@@ -29,7 +35,7 @@ use tokio::{
     time::timeout,
 };
 
-/// The number of hashes that [`Base::note_local_transaction`] keeps.
+/// The number of transaction hashes that [`Base::note_local_transaction`] retains.
 const LOCAL_TRANSACTION_COUNT_MAX: usize = 16 * 1024;
 
 /// A callback that persists fetched records. It is called before a reader sees them.
@@ -37,7 +43,8 @@ pub type Journal = Box<dyn Fn(&[Record]) + Send + Sync>;
 
 type Fetch = Shared<BoxFuture<'static, Result<(), ForkError>>>;
 
-/// The state of another chain after one block. Clones share everything.
+/// The state of a forked chain at its origin block, fetched from the upstream on demand. Clones
+/// share the cache and the fetches.
 ///
 /// As a [`StateReader`], it blocks until a missing value has been fetched. A
 /// [`Trial`](crate::Trial) does not block.
@@ -70,8 +77,8 @@ impl fmt::Debug for Base {
 }
 
 impl Base {
-    /// Creates a base that knows `records`. Fetches run on the current runtime, which must have
-    /// several threads.
+    /// Creates a backend whose cache starts with `records`. Fetches run on the current runtime,
+    /// which must have several threads.
     pub fn new(
         origin: Origin,
         upstream: Arc<Upstream>,
@@ -109,7 +116,7 @@ impl Base {
         }))
     }
 
-    /// Returns the block whose state this is.
+    /// Returns the upstream block whose state this backend serves.
     pub fn origin(&self) -> &Origin {
         &self.0.origin
     }
@@ -125,7 +132,7 @@ impl Base {
     }
 
     /// Returns whether the upstream has reorganised the origin block away, as seen by this run or
-    /// by one that shared its journal.
+    /// by one that shared its persisted records.
     pub fn is_orphaned(&self) -> bool {
         self.values().response(&orphan_mark().name()).is_some()
     }
@@ -177,18 +184,20 @@ impl Base {
         self.0.fetcher.load().cost(key)
     }
 
-    /// Blocks the thread until [`Self::fetch_guessed`] completes or `patience` has elapsed. The
+    /// Blocks the thread until [`Self::fetch_guessed`] completes or `time_limit` has elapsed. The
     /// fetch continues after a timeout.
-    pub fn fetch_within(&self, keys: &[Key], patience: Duration) -> Result<(), StateError> {
+    pub fn fetch_within(&self, keys: &[Key], time_limit: Duration) -> Result<(), StateError> {
         let _runtime = self.runtime().enter();
-        let late = |_| {
+        let timeout_error = |_| {
             StateError::Remote(format!(
-                "{} has not responded within {patience:?}",
+                "{} has not responded within {time_limit:?}",
                 self.upstream().host()
             ))
         };
-        block_in_place(|| futures::executor::block_on(timeout(patience, self.fetch_guessed(keys))))
-            .map_err(late)?
+        block_in_place(|| {
+            futures::executor::block_on(timeout(time_limit, self.fetch_guessed(keys)))
+        })
+        .map_err(timeout_error)?
     }
 
     /// Blocks the thread until [`Self::fetch_guessed`] has ended.
@@ -214,7 +223,7 @@ impl Base {
             return Ok(result);
         }
         let result = self.upstream().call(call, retry).await?;
-        let is_kept = {
+        let is_cacheable = {
             let values = self.values();
             if values.is_for_origin(&name) {
                 result.get().contains(&self.origin().hash.to_string())
@@ -222,13 +231,13 @@ impl Base {
                 values.response_bytes + result.get().len() <= FORK_RESPONSE_CACHE_BYTES_MAX
             }
         };
-        if is_kept && result.get() != "null" && is_final(result.get()) {
+        if is_cacheable && result.get() != "null" && is_final(result.get()) {
             self.add(vec![Record::Response(name, result.clone())]);
         }
         Ok(result)
     }
 
-    /// Writes records to the journal and adds them to the cache.
+    /// Persists fetched records and adds them to the cache.
     fn add(&self, records: Vec<Record>) {
         if let Some(journal) = &self.0.journal {
             journal(&records);
@@ -238,8 +247,8 @@ impl Base {
         self.count_addition(&values);
     }
 
-    /// Adds the values of a saved state to the cache. They are not journaled, because no upstream
-    /// has confirmed them. The error is the key of a malformed value.
+    /// Adds the values of a saved state to the cache. They are not passed to the persistence
+    /// callback, because no upstream has confirmed them. The error is the key of a malformed value.
     pub fn restore(&self, mut saved: Vec<BaseValue>) -> Result<(), B256> {
         saved.sort_unstable_by_key(|value| value.key);
         let mut values = self.0.values.write();
@@ -255,13 +264,14 @@ impl Base {
         self.progress().inspect(|progress| progress.send_modify(|progress| progress.added += 1));
     }
 
-    /// Makes [`Self::call_cached`] return this JSON for a call.
+    /// Caches a JSON result for a call, so that [`Self::call_cached`] returns it.
     pub fn remember(&self, call: &Call, result: &str) {
         let result = RawValue::from_string(result.to_owned()).expect("the result is JSON");
         self.add(vec![Record::Response(call.name(), result)]);
     }
 
-    /// Remembers that a transaction was sent to this fork, also after a revert has removed it.
+    /// Records that a transaction was sent to this fork. The record remains after a revert has
+    /// removed the transaction.
     pub fn note_local_transaction(&self, hash: B256) {
         let mut hashes = self.0.local_transactions.lock();
         if hashes.len() == LOCAL_TRANSACTION_COUNT_MAX {
@@ -318,21 +328,21 @@ impl Base {
         }
         budget::spend(new.len())?;
         metrics::counter!("blockraft_fork_misses_total").increment(new.len() as u64);
-        let base = self.clone();
-        let own = new.clone();
+        let backend = self.clone();
+        let task_keys = new.clone();
         let fetch = async move {
-            let fetcher = base.0.fetcher.load_full();
+            let fetcher = backend.0.fetcher.load_full();
             let mut records = Vec::new();
-            let fetched = fetcher.fetch(base.origin(), own.clone(), &mut records).await;
-            *base.0.failure.lock() = fetched.as_ref().err().map(ToString::to_string);
+            let fetched = fetcher.fetch(backend.origin(), task_keys.clone(), &mut records).await;
+            *backend.0.failure.lock() = fetched.as_ref().err().map(ToString::to_string);
             if !records.is_empty() {
-                base.add(records);
+                backend.add(records);
             }
-            if matches!(fetched, Err(ForkError::OtherBlock { .. })) && !base.is_orphaned() {
-                base.remember(&orphan_mark(), "true");
+            if matches!(fetched, Err(ForkError::OtherBlock { .. })) && !backend.is_orphaned() {
+                backend.remember(&orphan_mark(), "true");
             }
-            let mut in_flight = base.0.in_flight.lock();
-            own.iter().for_each(|key| drop(in_flight.remove(key)));
+            let mut in_flight = backend.0.in_flight.lock();
+            task_keys.iter().for_each(|key| drop(in_flight.remove(key)));
             fetched
         };
         // Spawn a task, because other readers may still wait after this one is dropped. The task
@@ -342,7 +352,7 @@ impl Base {
             host: self.upstream().host(),
             reason: "the node is stopping".to_owned(),
         };
-        let fetch = task.map(|ended| ended.unwrap_or(Err(stopped))).boxed().shared();
+        let fetch = task.map(|result| result.unwrap_or(Err(stopped))).boxed().shared();
         in_flight.extend(new.into_iter().map(|key| (key, fetch.clone())));
         fetches.push(fetch);
         Ok(fetches)

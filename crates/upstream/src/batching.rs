@@ -38,7 +38,8 @@ impl BatchLimit {
     }
 }
 
-/// The batch sizes of one request at one endpoint. It is kept across the request's retries.
+/// The batch size and concurrency of one request at one endpoint. It is kept across the request's
+/// retries.
 #[derive(Debug)]
 pub(crate) struct BatchPlan {
     len: usize,
@@ -148,9 +149,10 @@ impl<'a> Attempt<'a> {
             (Err(error), _) if error.is_transient() => {
                 self.open.push_back(index);
                 self.interruption = Some(error.clone());
-                (self.has_single_failure, self.plan.needs_probe) = (true, true);
+                self.has_single_failure = true;
+                self.plan.needs_probe = true;
             }
-            (Err(alone), Some(Err(in_batch))) if alone.has_same_cause(in_batch) => {
+            (Err(unbatched), Some(Err(in_batch))) if unbatched.has_same_cause(in_batch) => {
                 // The batch reported this method's true errors, so its other calls need no probe.
                 let calls = self.calls;
                 let outcomes = &self.outcomes;

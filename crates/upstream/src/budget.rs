@@ -13,7 +13,7 @@ tokio::task_local! {
     static BUDGET: Budget;
 }
 
-/// A budget of calls. Clones share it.
+/// A rate-limited budget of upstream calls for a group of clients. Clones share it.
 #[derive(Clone, Debug)]
 pub struct Budget {
     /// The time at which the budget is full again.
@@ -41,7 +41,8 @@ impl Budget {
 /// Charges calls to the current task's budget, if it has one. The last request may overdraw it.
 pub(crate) fn spend(calls: usize) -> Result<(), ForkError> {
     let spend = |budget: &Budget| {
-        let (mut full_at, now) = (budget.full_at.lock(), Instant::now());
+        let mut full_at = budget.full_at.lock();
+        let now = Instant::now();
         if *full_at > now + CALL_TIME * FORK_GUEST_CALL_COUNT_MAX {
             return Err(ForkError::Budget);
         }

@@ -2,7 +2,7 @@
 //! each call.
 
 use crate::{
-    Anchor, Call, EndpointUrl, ForkError, RemoteError, UpstreamOptions,
+    Anchor, Call, EndpointUrl, ForkError, Outcome, RemoteError, UpstreamOptions,
     batching::BatchLimit,
     error::printable,
     transport::{Http, Reply, TransportError, WebSocket, exchange_over_ipc},
@@ -19,12 +19,9 @@ use std::{borrow::Cow, collections::VecDeque, path::PathBuf, time::Duration};
 use tokio::time::timeout;
 use url::Url;
 
-/// The number of passed checks that an endpoint remembers. A replay reads the states of several
-/// blocks at a time.
+/// The number of verified chain identities that an endpoint retains. A replay reads the states of
+/// several blocks at a time.
 const CHECKED_COUNT_MAX: usize = 32;
-
-/// The raw JSON result of one call, or its error.
-pub type Outcome = Result<Box<RawValue>, ForkError>;
 
 pub(crate) struct Endpoint {
     pub(crate) url: EndpointUrl,
@@ -32,7 +29,7 @@ pub(crate) struct Endpoint {
     transport: Transport,
     timeout: Duration,
     secrets: Vec<String>,
-    /// The anchors that this endpoint is known to have, oldest first.
+    /// The chain identities that this endpoint is known to have, oldest first.
     checked: Mutex<VecDeque<Anchor>>,
 }
 
@@ -122,17 +119,17 @@ impl Endpoint {
         timeout(self.timeout, socket.subscribe_to_heads()).await.ok()?
     }
 
-    pub(crate) fn is_checked(&self, anchor: &Anchor) -> bool {
-        self.checked.lock().contains(anchor)
+    pub(crate) fn is_checked(&self, identity: &Anchor) -> bool {
+        self.checked.lock().contains(identity)
     }
 
-    pub(crate) fn set_checked(&self, anchor: Anchor) {
+    pub(crate) fn set_checked(&self, identity: Anchor) {
         let mut checked = self.checked.lock();
-        checked.retain(|other| *other != anchor);
+        checked.retain(|other| *other != identity);
         if checked.len() == CHECKED_COUNT_MAX {
             checked.pop_front();
         }
-        checked.push_back(anchor);
+        checked.push_back(identity);
     }
 
     pub(crate) fn redact(&self, text: &str) -> String {
@@ -223,12 +220,13 @@ impl Endpoint {
     }
 }
 
-/// Moves a URL's login into the `Authorization` header.
+/// Moves a URL's username and password into the `Authorization` header.
 fn move_login(mut url: Url, headers: &mut HeaderMap) -> Url {
     if !url.username().is_empty() || url.password().is_some() {
-        let login = format!("{}:{}", url.username(), url.password().unwrap_or_default());
-        let login = BASE64_STANDARD.encode(percent_decode_str(&login).collect::<Vec<u8>>());
-        let value = HeaderValue::try_from(format!("Basic {login}")).expect("base64 is ASCII");
+        let credentials = format!("{}:{}", url.username(), url.password().unwrap_or_default());
+        let credentials =
+            BASE64_STANDARD.encode(percent_decode_str(&credentials).collect::<Vec<u8>>());
+        let value = HeaderValue::try_from(format!("Basic {credentials}")).expect("base64 is ASCII");
         headers.entry(AUTHORIZATION).or_insert(value);
         url.set_username("").and_then(|()| url.set_password(None)).expect("it has a host");
     }
@@ -324,9 +322,9 @@ mod tests {
             (200, error(3, "reverted: rate limit\n"), r"error 3: reverted: rate limit\n", false),
             (200, r#"{"code":1008,"message":"busy"}"#.to_owned(), "error 1008: busy", true),
         ] {
-            let reply = Reply { status, retry_after: None, body: body.into_bytes() };
+            let response = Reply { status, retry_after: None, body: body.into_bytes() };
             let outcome =
-                endpoint.body_of(reply).and_then(|body| endpoint.outcomes(&body, 1)?.remove(0));
+                endpoint.body_of(response).and_then(|body| endpoint.outcomes(&body, 1)?.remove(0));
             let error = outcome.unwrap_err();
             assert!(error.to_string().ends_with(text), "{error}");
             assert_eq!(error.is_transient(), is_transient, "{error}");

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::time::Duration;
 
-/// The code of a reverted call.
+/// The JSON-RPC error code of a reverted call.
 const REVERTED: i32 = 3;
 /// The number of characters of a provider's text that an error shows.
 const REASON_LEN_MAX: usize = 400;
@@ -14,13 +14,13 @@ const REASON_LEN_MAX: usize = 400;
 /// A JSON-RPC error of the upstream. It is passed to the fork's clients unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub struct RemoteError {
-    /// The error's code.
+    /// The JSON-RPC error code.
     #[serde(default)]
     pub code: i32,
     /// The error message, with the URL's secrets redacted.
     #[serde(default)]
     pub message: String,
-    /// Revert data, for example.
+    /// The error's additional data, such as revert data.
     pub data: Option<Value>,
 }
 
@@ -30,7 +30,7 @@ impl RemoteError {
         phrases.iter().any(|phrase| message.contains(phrase))
     }
 
-    /// Returns whether the provider asks for fewer requests.
+    /// Returns whether the error reports a rate limit.
     pub(crate) fn is_rate_limit(&self) -> bool {
         let phrases = [
             "rate limit",
@@ -89,7 +89,7 @@ impl RemoteError {
     }
 }
 
-/// A request to the upstream that failed, or a fork that cannot begin.
+/// A request to the upstream that failed, or the reason why a chain cannot be forked.
 ///
 /// Members relay these as JSON, so a member of an earlier release must be able to read every
 /// variant.
@@ -103,50 +103,50 @@ pub enum ForkError {
     /// The text is not a valid header.
     #[error("a header for the upstream must read `Name: value`")]
     Header,
-    /// No response came.
+    /// The connection failed or the request timed out.
     #[error("no connection to {host}: {reason}")]
     Unreachable {
-        /// Scheme, host and port.
+        /// The endpoint's scheme, host and port.
         host: String,
         /// The transport's error.
         reason: String,
     },
-    /// HTTP 401 or 403.
+    /// The upstream refused access with HTTP status 401 or 403.
     #[error("{host} refused the request with HTTP {status}: {}", if .reason.is_empty() { "check the key in its URL or headers" } else { .reason })]
     Refused {
-        /// Scheme, host and port.
+        /// The endpoint's scheme, host and port.
         host: String,
-        /// The status code.
+        /// The HTTP status code.
         status: u16,
         /// The provider's explanation, if it gave one.
         #[serde(default, skip_serializing_if = "String::is_empty")]
         reason: String,
     },
-    /// Any other HTTP error status.
+    /// The upstream responded with an HTTP error status other than 401 or 403.
     #[error("{host} responded with HTTP {status}{}{reason}", if .reason.is_empty() { "" } else { ": " })]
     Status {
-        /// Scheme, host and port.
+        /// The endpoint's scheme, host and port.
         host: String,
-        /// The status code.
+        /// The HTTP status code.
         status: u16,
-        /// The pause that the upstream asks for.
+        /// The retry delay that the upstream requests.
         retry_after: Option<Duration>,
         /// The provider's explanation, if it gave one.
         #[serde(default, skip_serializing_if = "String::is_empty")]
         reason: String,
     },
-    /// A JSON-RPC error.
+    /// The upstream responded with a JSON-RPC error.
     #[error("{host} responded with error {}: {}", .error.code, printable(&.error.message))]
     Remote {
-        /// Scheme, host and port.
+        /// The endpoint's scheme, host and port.
         host: String,
-        /// The error.
+        /// The upstream's JSON-RPC error.
         error: Box<RemoteError>,
     },
-    /// A response that is not of its method's type.
+    /// The response cannot be decoded as the method's result.
     #[error("the response of {host} cannot be read: {reason}")]
     Malformed {
-        /// Scheme, host and port.
+        /// The endpoint's scheme, host and port.
         host: String,
         /// The parser's error.
         reason: String,
@@ -165,7 +165,7 @@ pub enum ForkError {
     /// The block does not exist yet.
     #[error("block {number} lies beyond the head of {host}, which is block {head}")]
     BeyondHead {
-        /// Scheme, host and port.
+        /// The endpoint's scheme, host and port.
         host: String,
         /// The requested block number.
         number: u64,
@@ -175,9 +175,9 @@ pub enum ForkError {
     /// The upstream does not serve a block or transaction.
     #[error("{host} does not have {what}")]
     Missing {
-        /// Scheme, host and port.
+        /// The endpoint's scheme, host and port.
         host: String,
-        /// The block or transaction.
+        /// A description of the missing block or transaction.
         what: String,
     },
     /// The upstream has the origin block, but has pruned its state.
@@ -185,9 +185,9 @@ pub enum ForkError {
         "{host} no longer has the state of block {number} ({reason}): use an archive node, or a newer block"
     )]
     StateGone {
-        /// Scheme, host and port.
+        /// The endpoint's scheme, host and port.
         host: String,
-        /// The origin.
+        /// The number of the origin block.
         number: u64,
         /// The upstream's error message.
         reason: String,
@@ -197,19 +197,19 @@ pub enum ForkError {
         "{host} has another block {number}: {got}, not {expected}; if the chain was reorganised, fork it again"
     )]
     OtherBlock {
-        /// Scheme, host and port.
+        /// The endpoint's scheme, host and port.
         host: String,
-        /// The origin.
+        /// The number of the origin block.
         number: u64,
-        /// The upstream's hash.
+        /// The hash of the upstream's block at that height.
         got: B256,
-        /// The origin's hash.
+        /// The hash of the origin block.
         expected: B256,
     },
     /// The endpoint serves another chain.
     #[error("{host} has chain id {got}, not {expected}")]
     OtherChain {
-        /// Scheme, host and port.
+        /// The endpoint's scheme, host and port.
         host: String,
         /// The endpoint's chain id.
         got: u64,
@@ -233,7 +233,7 @@ impl ForkError {
     /// Returns whether the same request may succeed later.
     pub(crate) fn is_transient(&self) -> bool {
         match self {
-            // A lagging node may lack the block of an anchor.
+            // A lagging node may lack the block that identifies the chain.
             Self::Unreachable { .. } | Self::Missing { .. } => true,
             Self::Status { status, .. } => *status >= 500 || matches!(status, 408 | 429),
             _ => self.remote().is_some_and(RemoteError::is_transient),
@@ -255,7 +255,7 @@ impl ForkError {
         matches!(self, Self::OtherChain { .. } | Self::OtherBlock { .. })
     }
 
-    /// Returns the pause that the provider asks for.
+    /// Returns the retry delay that the provider requests.
     pub fn retry_after(&self) -> Option<Duration> {
         match self {
             Self::Status { retry_after, .. } => *retry_after,
@@ -266,7 +266,7 @@ impl ForkError {
         }
     }
 
-    /// Returns whether the provider asks for fewer requests.
+    /// Returns whether the provider has refused the request because of a rate limit.
     pub fn is_rate_limit(&self) -> bool {
         matches!(self, Self::Status { status: 429, .. })
             || self.remote().is_some_and(RemoteError::is_rate_limit)
@@ -285,7 +285,7 @@ impl ForkError {
         is_response && !self.is_transient()
     }
 
-    /// Returns the upstream's own error.
+    /// Returns the JSON-RPC error that the upstream responded with, if this is one.
     pub fn remote(&self) -> Option<&RemoteError> {
         match self {
             Self::Remote { error, .. } => Some(error),

@@ -1,8 +1,8 @@
-//! Reads base values from the upstream, by the best methods that it has.
+//! Reads base values from the upstream, using the most efficient RPC methods that it supports.
 
 use crate::{
-    Call, ForkError, Key, Origin, Record, RemoteError, Retry, Upstream, anchor::BlockHash,
-    endpoint::Outcome, error::printable,
+    Call, ForkError, Key, Origin, Outcome, Record, RemoteError, Retry, Upstream, anchor::BlockHash,
+    error::printable,
 };
 use alloy_primitives::{B256, Bytes, U64, U256};
 use parking_lot::Mutex;
@@ -14,7 +14,8 @@ use tokio::time::Instant;
 /// How often the origin's hash is checked while state is read by number.
 const HASH_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
-/// An upstream, and the methods that it is known to have.
+/// Fetches accounts, slots and block hashes from an upstream, and learns which RPC methods it
+/// supports.
 #[derive(Debug)]
 pub(crate) struct Fetcher {
     pub(crate) upstream: Arc<Upstream>,
@@ -51,10 +52,14 @@ impl Methods {
 impl Fetcher {
     /// Creates a fetcher that uses only the endpoints which have `origin`.
     pub(crate) fn new(upstream: &Upstream, origin: &Origin) -> Self {
-        let methods =
+        let capabilities =
             Methods { has_account_info: None, by_hash: !upstream.options().state_by_number };
         let upstream = Arc::new(upstream.pinned(origin.anchor()));
-        Self { upstream, methods: Mutex::new(methods), hash_checked: Mutex::new(Instant::now()) }
+        Self {
+            upstream,
+            methods: Mutex::new(capabilities),
+            hash_checked: Mutex::new(Instant::now()),
+        }
     }
 
     /// Returns the number of calls that fetching a key takes.
@@ -74,26 +79,26 @@ impl Fetcher {
         mut keys: Vec<Key>,
         records: &mut Vec<Record>,
     ) -> Result<(), ForkError> {
-        let mut methods = *self.methods.lock();
+        let mut capabilities = *self.methods.lock();
         let accounts =
             |keys: &[Key]| keys.iter().filter(|key| matches!(key, Key::Account(_))).count();
-        let mut has_lost_hash = false;
+        let mut was_hash_refused = false;
         loop {
-            if !methods.by_hash {
-                self.check_hash(origin, has_lost_hash).await?;
+            if !capabilities.by_hash {
+                self.check_hash(origin, was_hash_refused).await?;
             }
             // Some providers report an unknown method as a server error, which is not worth all
             // retries.
             let wanted = keys.len();
             let wanted_accounts = accounts(&keys);
-            let is_probing = methods.has_account_info.is_none() && wanted_accounts > 0;
+            let is_probing = capabilities.has_account_info.is_none() && wanted_accounts > 0;
             let retry = if is_probing { Retry::Brief } else { Retry::Full };
-            let fetched = self.fetch_by((methods, retry), origin, &mut keys, records).await;
+            let fetched = self.fetch_by(capabilities, retry, origin, &mut keys, records).await;
             if accounts(&keys) < wanted_accounts {
-                methods.has_account_info.get_or_insert(true);
+                capabilities.has_account_info.get_or_insert(true);
             }
             if keys.len() < wanted {
-                *self.methods.lock() = methods;
+                *self.methods.lock() = capabilities;
             }
             let Err(error) = fetched else { return Ok(()) };
             let remote = error.remote();
@@ -102,17 +107,18 @@ impl Fetcher {
                 let reason = printable(&remote.message);
                 return Err(ForkError::StateGone { host, number: origin.number, reason });
             }
-            let may_lack_info = accounts(&keys) > 0 && methods.has_account_info != Some(false);
+            let may_lack_info = accounts(&keys) > 0 && capabilities.has_account_info != Some(false);
             let was_cut_short = is_probing && error.is_outage();
-            if was_cut_short && methods.has_account_info.is_some() {
+            if was_cut_short && capabilities.has_account_info.is_some() {
                 continue;
             }
             if may_lack_info && (was_cut_short || error.is_unsupported()) {
-                methods.has_account_info = Some(false);
-            } else if methods.by_hash
+                capabilities.has_account_info = Some(false);
+            } else if capabilities.by_hash
                 && (error.is_unsupported() || remote.is_some_and(RemoteError::is_unknown_block))
             {
-                (methods.by_hash, has_lost_hash) = (false, true);
+                capabilities.by_hash = false;
+                was_hash_refused = true;
             } else {
                 return Err(error);
             }
@@ -131,22 +137,23 @@ impl Fetcher {
     /// key that fails.
     async fn fetch_by(
         &self,
-        (methods, retry): (Methods, Retry),
+        capabilities: Methods,
+        retry: Retry,
         origin: &Origin,
         keys: &mut Vec<Key>,
         records: &mut Vec<Record>,
     ) -> Result<(), ForkError> {
-        let block = if methods.by_hash {
+        let block = if capabilities.by_hash {
             json!({ "blockHash": origin.hash })
         } else {
             json!(U64::from(origin.number))
         };
         let calls: Vec<Call> =
-            keys.iter().flat_map(|key| calls_for(key, methods, &block)).collect();
+            keys.iter().flat_map(|key| calls_for(key, capabilities, &block)).collect();
         let mut outcomes = self.upstream.call_all(&calls, retry).await.into_iter();
         let mut next = || outcomes.next().expect("one outcome for each call");
         let mut first_error = None;
-        keys.retain(|key| match self.record(*key, methods, &mut next) {
+        keys.retain(|key| match self.record(*key, capabilities, &mut next) {
             Ok(record) => {
                 records.push(record);
                 false
@@ -163,12 +170,12 @@ impl Fetcher {
     fn record(
         &self,
         key: Key,
-        methods: Methods,
+        capabilities: Methods,
         next: &mut impl FnMut() -> Outcome,
     ) -> Result<Record, ForkError> {
         let upstream = &self.upstream;
         Ok(match key {
-            Key::Account(address) if methods.has_account_info == Some(false) => {
+            Key::Account(address) if capabilities.has_account_info == Some(false) => {
                 let nonce = next();
                 let balance = next();
                 let code = next();
@@ -187,11 +194,11 @@ impl Fetcher {
     }
 }
 
-fn calls_for(key: &Key, methods: Methods, block: &Value) -> Vec<Call> {
+fn calls_for(key: &Key, capabilities: Methods, block: &Value) -> Vec<Call> {
     match key {
         Key::Account(address) => {
             let call = |name: &&str| Call::new(name, json!([address, block]));
-            methods.account_methods().iter().map(call).collect()
+            capabilities.account_methods().iter().map(call).collect()
         }
         Key::Slot(address, slot) => {
             vec![Call::new("eth_getStorageAt", json!([address, B256::from(*slot), block]))]

@@ -10,7 +10,7 @@ use serde_json::json;
 /// have the head yet.
 const HEAD_LAG_MAX: u64 = 2;
 
-/// The block that a user names.
+/// A user's choice of the upstream block to fork from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OriginBlock {
     /// This many blocks below the upstream's head.
@@ -19,8 +19,8 @@ pub enum OriginBlock {
     Number(u64),
 }
 
-/// A pinned block, with the fields of its header that a fork needs. Other chains' headers have more
-/// fields, or fewer, so the hash is the upstream's and is never computed.
+/// The upstream block that a fork continues, with the header fields that the fork needs. Other
+/// chains' headers have more fields, or fewer, so the hash is the upstream's and is never computed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 #[expect(missing_docs, reason = "the fields are the header's")]
@@ -82,8 +82,8 @@ impl Origin {
         })
     }
 
-    /// Pins a block. Queries the chain id unless it is given. Fails if an endpoint serves a
-    /// different chain or block.
+    /// Resolves a block selector to a specific upstream block. Queries the chain id unless it is
+    /// given. Fails if an endpoint serves a different chain or block.
     pub async fn resolve(
         upstream: &Upstream,
         block: OriginBlock,

@@ -1,7 +1,7 @@
-//! Detects the hard fork of another chain's block.
+//! Detects the hardfork of another chain's block.
 //!
-//! The built-in schedule is a lower bound, because chains keep forking after a release. The
-//! header's fields and the upstream's `eth_config` (EIP-7910) raise it.
+//! The built-in schedule is a lower bound, because chains activate further hardforks after a
+//! release. The header's fields and the upstream's `eth_config` (EIP-7910) raise it.
 
 use alloy_chains::Chain;
 use alloy_eips::eip7840::BlobParams;
@@ -11,14 +11,14 @@ use blockraft_primitives::Hardfork;
 use serde::Deserialize;
 use serde_json::Value;
 
-// A new hard fork's header fields, system contracts and precompiles belong in the lists below and
+// A new hardfork's header fields, system contracts and precompiles belong in the lists below and
 // in `fork_of_config`.
 const _: () = Hardfork::Amsterdam.assert_newest();
 
-/// The least rules of a chain with neither a built-in schedule nor a config. Every later hard fork
-/// shows in a header, so it is not assumed even when mainnet has it.
+/// The oldest hardfork that is assumed for a chain with neither a built-in schedule nor a config.
+/// Every later hardfork shows in a header, so it is not assumed even when mainnet has it.
 const UNKNOWN_CHAIN_HARDFORK: Hardfork = Hardfork::Bpo2;
-/// The header fields that forks after Paris added.
+/// The header fields that hardforks after Paris added.
 const FORK_FIELDS: [(&str, Hardfork); 5] = [
     ("withdrawalsRoot", Hardfork::Shanghai),
     ("parentBeaconBlockRoot", Hardfork::Cancun),
@@ -38,16 +38,16 @@ const LAST_PRECOMPILE: u64 = 0x11;
 /// The address of `P256VERIFY` (EIP-7951).
 const P256_PRECOMPILE: u64 = 0x100;
 
-/// The rules of one block of another chain.
+/// The hardfork and blob parameters that were detected for one block of another chain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BlockRules {
-    /// The newest hard fork that is active and that this release supports.
+    /// The newest hardfork that is active and that this release supports.
     pub hardfork: Hardfork,
-    /// The blob schedule, unless it is the hard fork's default.
+    /// The blob schedule, unless it is the hardfork's default.
     pub blobs: Option<BlobParams>,
     /// The time from which `eth_config` says that these rules apply, if it covers the block.
     pub activation_time: Option<u64>,
-    /// Header fields, system contracts and precompiles that belong to no supported hard fork.
+    /// Header fields, system contracts and precompiles that belong to no supported hardfork.
     pub unknown: Vec<String>,
 }
 
@@ -75,19 +75,19 @@ impl BlockRules {
         Self { hardfork, blobs: blobs.or_else(|| blobs_of(hardfork)), activation_time, unknown }
     }
 
-    /// Returns the hard fork of a public chain at a time, by the built-in schedule.
+    /// Returns the hardfork of a public chain at a time, by the built-in schedule.
     pub fn scheduled_fork(chain_id: u64, timestamp: u64) -> Option<Hardfork> {
         EthereumHardfork::from_chain_and_timestamp(chain_id.into(), timestamp)
             .map(Hardfork::at_or_before)
     }
 
-    /// Returns the newest hard fork after Paris whose fields a header has.
+    /// Returns the newest hardfork after Paris whose fields a header has.
     pub fn fork_of_header(block: &Value) -> Option<Hardfork> {
         let present = FORK_FIELDS.iter().filter(|(field, _)| !block[field].is_null());
-        present.map(|(_, fork)| *fork).max()
+        present.map(|(_, hardfork)| *hardfork).max()
     }
 
-    /// Returns a warning if the block seems to belong to a hard fork that this release does not
+    /// Returns a warning if the block seems to belong to a hardfork that this release does not
     /// know.
     pub fn warning(&self) -> Option<String> {
         (!self.unknown.is_empty()).then(|| {
@@ -106,12 +106,16 @@ fn entries(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
 
 fn fork_of_config(current: &Value) -> Hardfork {
     let has = |list: &str, name: &str| entries(&current[list]).any(|(key, _)| key.contains(name));
-    match () {
-        () if has("systemContracts", "BUILDER") => Hardfork::Amsterdam,
-        () if has("precompiles", "P256") => Hardfork::Osaka,
-        () if has("precompiles", "BLS12") => Hardfork::Prague,
-        () if has("precompiles", "KZG") => Hardfork::Cancun,
-        () => Hardfork::Shanghai,
+    if has("systemContracts", "BUILDER") {
+        Hardfork::Amsterdam
+    } else if has("precompiles", "P256") {
+        Hardfork::Osaka
+    } else if has("precompiles", "BLS12") {
+        Hardfork::Prague
+    } else if has("precompiles", "KZG") {
+        Hardfork::Cancun
+    } else {
+        Hardfork::Shanghai
     }
 }
 
@@ -136,10 +140,11 @@ fn unknown_in_header(block: &Value) -> impl Iterator<Item = String> {
         .map(|(name, _)| format!("header field {name}"))
 }
 
-/// Returns the blob schedule from the first fork on that changes nothing else (EIP-7892).
-fn blobs_of(fork: Hardfork) -> Option<BlobParams> {
-    let forks = Hardfork::all().filter(|earlier| (Hardfork::Bpo1..=fork).contains(earlier));
-    forks.rev().find_map(Hardfork::blob_params)
+/// Returns the blob parameters in effect at a hardfork, or `None` before the first
+/// blob-parameter-only hardfork (EIP-7892).
+fn blobs_of(hardfork: Hardfork) -> Option<BlobParams> {
+    let hardforks = Hardfork::all().filter(|earlier| (Hardfork::Bpo1..=hardfork).contains(earlier));
+    hardforks.rev().find_map(Hardfork::blob_params)
 }
 
 #[cfg(test)]

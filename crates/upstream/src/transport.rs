@@ -20,7 +20,7 @@ const REDIRECT_COUNT_MAX: usize = 10;
 /// The reason why no response was received.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum TransportError {
-    /// The connection failed. The text may hold a key.
+    /// The connection failed. The text may contain an API key.
     Connection(String),
     /// The response exceeds `UPSTREAM_RESPONSE_BYTES_MAX`.
     TooLarge,
@@ -34,8 +34,8 @@ impl TransportError {
     }
 }
 
-/// Trusts the built-in authorities, for containers without certificate files, and the system's,
-/// which add private ones.
+/// Returns the TLS client configuration. It trusts the built-in certificate authorities, for
+/// containers without certificate files, and those of the system, which may include private ones.
 ///
 /// An unencrypted URL needs them too, because it may redirect to an encrypted one or be reached
 /// through an HTTPS proxy.

@@ -15,9 +15,10 @@ use blockraft_primitives::{Account, StateError, StateReader, limits::FORK_TRIAL_
 use parking_lot::Mutex;
 use std::{collections::BTreeSet, sync::Arc};
 
-/// The calls that may be spent on guesses before any is confirmed, for each transaction.
+/// The number of upstream calls per transaction that may be spent on guessed keys before any is
+/// confirmed.
 const INITIAL_CREDIT: usize = 24;
-/// The further calls that each call for a confirmed key allows.
+/// The number of further calls for guessed keys that each call for a confirmed key allows.
 const CREDIT_PER_CONFIRMED_CALL: usize = 2;
 /// The part of the credit, in calls per transaction, that one run may always spend. It keeps one
 /// wrong loop from using all of it.
@@ -25,15 +26,16 @@ const RUN_ALLOWANCE: usize = 8;
 /// The further calls that a run may spend for each call that it has confirmed.
 const RUN_GROWTH: usize = 4;
 
-/// A non-blocking reader of a base, which guesses unknown values. One trial serves all runs of a
-/// request.
+/// A non-blocking reader of a fork's base state, which guesses values that are not fetched yet and
+/// records their keys. One trial serves all runs of a request.
 #[derive(Debug)]
 pub struct Trial {
     base: Base,
     guesses: Mutex<Guesses>,
 }
 
-/// The accounting of guesses, in calls to the upstream.
+/// The keys that trial runs have guessed, and the remaining budget of upstream calls for further
+/// guesses.
 #[derive(Debug)]
 struct Guesses {
     /// The keys that this run has guessed, in the order of their reads.
@@ -94,15 +96,16 @@ impl Guesses {
 }
 
 impl Trial {
-    /// Creates the trial of one call or transaction.
-    pub fn new(base: &Base) -> Arc<Self> {
-        Self::of_block(base, 1)
+    /// Creates the reader for the trial runs of one call or transaction.
+    pub fn new(backend: &Base) -> Arc<Self> {
+        Self::of_block(backend, 1)
     }
 
-    /// Creates the trial of a block. Each of its transactions adds to the guesses that are allowed.
-    pub fn of_block(base: &Base, transactions: usize) -> Arc<Self> {
+    /// Creates the reader for the trial runs of a block. Each of its transactions adds to the
+    /// guesses that are allowed.
+    pub fn of_block(backend: &Base, transactions: usize) -> Arc<Self> {
         Arc::new(Self {
-            base: base.clone(),
+            base: backend.clone(),
             guesses: Mutex::new(Guesses::new(transactions.max(1))),
         })
     }

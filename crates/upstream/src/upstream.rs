@@ -1,10 +1,10 @@
 //! A JSON-RPC client of another chain, with failover between endpoints and retries.
 
 use crate::{
-    Anchor, EndpointUrl, ForkError,
+    Anchor, Call, EndpointUrl, ForkError, Outcome, Retry, UpstreamOptions,
     batching::{Attempt, BatchPlan},
     budget,
-    endpoint::{Endpoint, Outcome},
+    endpoint::Endpoint,
     error::printable,
     throttle::Throttle,
 };
@@ -14,13 +14,9 @@ use futures::{
     stream::BoxStream,
 };
 use http::{HeaderMap, HeaderName, HeaderValue};
-use serde::{Deserialize, Serialize, Serializer, de::DeserializeOwned, ser::SerializeStruct};
-use serde_json::{
-    Value,
-    value::{RawValue, to_raw_value},
-};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, value::RawValue};
 use std::{
-    borrow::Cow,
     fmt,
     sync::{
         Arc,
@@ -33,117 +29,13 @@ use tokio::{
     time::{Instant, sleep, sleep_until},
 };
 
-/// The longest pause between two attempts, whatever the upstream asks for.
+/// The longest delay between two attempts, even if the upstream requests a longer one.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
-
-/// A JSON-RPC call.
-#[derive(Clone, Debug, Deserialize)]
-pub struct Call {
-    /// The method.
-    pub method: String,
-    /// The call's parameters, as an array.
-    pub params: Value,
-    /// JSON that is sent in place of `params`.
-    #[serde(skip)]
-    encoded_params: Option<Box<RawValue>>,
-}
-
-impl Call {
-    /// Creates a call.
-    pub fn new(method: &str, params: Value) -> Self {
-        Self { method: method.to_owned(), params, encoded_params: None }
-    }
-
-    /// Creates a call for an [`Upstream`] whose parameters are sent as they are, because they may
-    /// be too large to decode. Its `params` are `null`.
-    pub fn encoded(method: &str, params: Box<RawValue>) -> Self {
-        Self { encoded_params: Some(params), ..Self::new(method, Value::Null) }
-    }
-
-    /// Returns the parameters as they are sent.
-    pub(crate) fn params_json(&self) -> Cow<'_, RawValue> {
-        match &self.encoded_params {
-            Some(json) => Cow::Borrowed(json),
-            None => Cow::Owned(to_raw_value(&self.params).expect("a `Value` serialises")),
-        }
-    }
-
-    /// Returns the key of its result in a cache.
-    pub(crate) fn name(&self) -> String {
-        format!("{}{}", self.method, self.params_json())
-    }
-}
-
-/// A member without a URL sends its calls to another in this form.
-impl Serialize for Call {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut call = serializer.serialize_struct("Call", 2)?;
-        call.serialize_field("method", &self.method)?;
-        call.serialize_field("params", &self.params_json())?;
-        call.end()
-    }
-}
-
-/// How long a failing call is retried.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Retry {
-    /// Retries every transient failure according to the options.
-    Full,
-    /// A broken connection or an HTTP server error is retried only once. For calls that have a
-    /// fallback.
-    Brief,
-}
-
-/// The options of an [`Upstream`]. The defaults are anvil's.
-#[derive(Clone)]
-pub struct UpstreamOptions {
-    /// `Name: value` of each header that goes with every request.
-    pub headers: Vec<String>,
-    /// Time for one attempt.
-    pub timeout: Duration,
-    /// Further attempts after a transient failure. An attempt in which any call is served does not
-    /// count.
-    pub retries: u32,
-    /// First pause between attempts; later ones double.
-    pub backoff: Duration,
-    /// The provider's limit in compute units per second. `None` disables throttling.
-    pub units_per_second: Option<u32>,
-    /// Whether every request fails without being sent.
-    pub is_offline: bool,
-    /// Reads of state name the block by number, not by hash.
-    pub state_by_number: bool,
-    /// HTTP requests go through the proxy that the environment names.
-    pub uses_proxy: bool,
-    /// The user has named the chain id, so only the block hash of an [`Anchor`] is checked.
-    pub trusts_chain_id: bool,
-}
-
-impl Default for UpstreamOptions {
-    fn default() -> Self {
-        Self {
-            headers: Vec::new(),
-            timeout: Duration::from_secs(45),
-            retries: 5,
-            backoff: Duration::from_secs(1),
-            units_per_second: Some(330),
-            is_offline: false,
-            state_by_number: false,
-            uses_proxy: true,
-            trusts_chain_id: false,
-        }
-    }
-}
-
-impl fmt::Debug for UpstreamOptions {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("UpstreamOptions").field("timeout", &self.timeout).finish_non_exhaustive()
-    }
-}
 
 /// Calls for another member's upstream, and the channel for an outcome of each.
 pub type RelayedCalls = (Vec<Call>, oneshot::Sender<Vec<Outcome>>);
 
-/// The endpoints of one chain.
+/// A JSON-RPC client for the endpoints of another chain, with batching, failover and retries.
 pub struct Upstream {
     shared: Arc<Shared>,
     pub(crate) anchor: Option<Anchor>,
@@ -161,7 +53,7 @@ struct Shared {
     throttle: Throttle,
 }
 
-/// The calls of one request, through its retries.
+/// The calls of one request and their latest results, kept across retries.
 struct Request<'a> {
     calls: &'a [Call],
     outcomes: Vec<Outcome>,
@@ -171,14 +63,14 @@ struct Request<'a> {
     plans: Vec<BatchPlan>,
 }
 
-/// The result of offering a request's open calls to each endpoint once.
+/// The result of offering a request's pending calls to each endpoint once.
 #[derive(Default)]
 struct Round {
     has_progress: bool,
     /// Whether a call that was sent alone has failed. The failure of a batch does not count as an
     /// attempt.
     has_single_failure: bool,
-    /// The transient error that decides on the pause; `None` if there is nothing to retry.
+    /// The transient error that determines the retry delay; `None` if there is nothing to retry.
     error: Option<ForkError>,
 }
 
@@ -189,7 +81,8 @@ impl fmt::Debug for Upstream {
 }
 
 impl Upstream {
-    /// Creates a client; no connection is made yet. Errors without a URL, or on a malformed header.
+    /// Creates a client; no connection is made yet. Fails if there is no URL or a header is
+    /// malformed.
     pub fn new(urls: Vec<EndpointUrl>, options: UpstreamOptions) -> Result<Self, ForkError> {
         let headers: Option<HeaderMap> =
             options.headers.iter().map(|line| parse_header(line)).collect();
@@ -224,9 +117,10 @@ impl Upstream {
         Self { shared: Arc::new(shared), anchor: None }
     }
 
-    /// Returns a client on the same connections that uses only the endpoints which have `anchor`.
-    pub fn pinned(&self, anchor: Anchor) -> Self {
-        Self { shared: self.shared.clone(), anchor: Some(anchor) }
+    /// Returns a client on the same connections that uses only the endpoints which match
+    /// `identity`.
+    pub fn pinned(&self, identity: Anchor) -> Self {
+        Self { shared: self.shared.clone(), anchor: Some(identity) }
     }
 
     /// Returns a client on the same connections that checks no endpoint.
@@ -238,12 +132,12 @@ impl Upstream {
         &self.shared.endpoints
     }
 
-    /// Returns the URLs, in their order.
+    /// Returns the endpoints' URLs in the configured order.
     pub fn urls(&self) -> impl Iterator<Item = &EndpointUrl> {
         self.endpoints().iter().map(|endpoint| &endpoint.url)
     }
 
-    /// Returns the options.
+    /// Returns the options that this client was created with.
     pub fn options(&self) -> &UpstreamOptions {
         &self.shared.options
     }
@@ -295,7 +189,7 @@ impl Upstream {
     /// Decodes the result of a call.
     pub fn decode<T: DeserializeOwned>(&self, outcome: Outcome) -> Result<T, ForkError> {
         serde_json::from_str(outcome?.get()).map_err(|error| {
-            // The parser quotes the result, which may repeat a key.
+            // The parser quotes the result, which may contain an API key.
             let reason = self
                 .endpoints()
                 .iter()
@@ -306,9 +200,9 @@ impl Upstream {
 
     async fn relay(&self, relay: &mpsc::Sender<RelayedCalls>, calls: &[Call]) -> Vec<Outcome> {
         let _permit = self.shared.requests.acquire().await.expect("the semaphore is never closed");
-        let (reply, outcomes) = oneshot::channel();
-        // Without a receiver, the reply is dropped.
-        let _ = relay.send((calls.to_vec(), reply)).await;
+        let (response_sender, outcomes) = oneshot::channel();
+        // Without a receiver, the response channel is dropped.
+        let _ = relay.send((calls.to_vec(), response_sender)).await;
         let outcomes = outcomes.await.ok().filter(|outcomes| outcomes.len() == calls.len());
         outcomes.unwrap_or_else(|| vec![Err(ForkError::NoRelay); calls.len()])
     }
@@ -334,7 +228,8 @@ impl Upstream {
             let round = self.send_round(&mut request).await;
             let Some(error) = round.error else { break };
             if round.has_progress {
-                (failures, outages) = (0, 0);
+                failures = 0;
+                outages = 0;
             } else if round.has_single_failure {
                 failures += 1;
                 outages += u32::from(error.is_outage());
@@ -352,8 +247,8 @@ impl Upstream {
         request.outcomes
     }
 
-    /// Sends the open calls to the preferred endpoint, and those that fail to the next one. A call
-    /// stays open if no endpoint served it and at least one failed transiently.
+    /// Sends the pending calls to the preferred endpoint, and those that fail to the next one. A
+    /// call stays pending if no endpoint served it and at least one failed transiently.
     async fn send_round(&self, request: &mut Request<'_>) -> Round {
         let first = self.shared.preferred.load(Ordering::Relaxed);
         let count = self.endpoints().len();
@@ -396,8 +291,8 @@ impl Upstream {
         round
     }
 
-    /// Sends calls to one endpoint until each has an outcome, or a transient error needs a pause.
-    /// See [`Attempt::finish`].
+    /// Sends calls to one endpoint until each has an outcome, or a transient error requires a
+    /// backoff. See [`Attempt::finish`].
     async fn attempt(
         &self,
         endpoint: &Endpoint,
@@ -432,9 +327,9 @@ impl Upstream {
         if let Some(start) = throttle.reserve(calls.len() as u32, Instant::now()) {
             sleep_until(start).await;
         }
-        let began = Instant::now();
+        let started_at = Instant::now();
         let outcomes = endpoint.send(&calls).await;
-        metrics::histogram!("blockraft_fork_request_seconds").record(began.elapsed());
+        metrics::histogram!("blockraft_fork_request_seconds").record(started_at.elapsed());
         for (call, outcome) in calls.iter().zip(&outcomes) {
             if outcome.as_ref().is_err_and(ForkError::is_rate_limit) {
                 throttle.start(Instant::now());

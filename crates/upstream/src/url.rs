@@ -1,4 +1,4 @@
-//! The address of an endpoint, and the removal of its keys from text.
+//! The address of an endpoint, and the secrets in it that must be redacted.
 
 use crate::ForkError;
 use http::HeaderMap;
@@ -11,16 +11,16 @@ use std::{
 };
 use url::Url;
 
-/// Parts of a URL or header that are shorter than this are not treated as keys.
+/// Parts of a URL or header that are shorter than this are not treated as API keys.
 const SECRET_LEN_MIN: usize = 8;
 
 /// The URL of an endpoint, or the path of its IPC socket. A URL prints as scheme, host and port,
-/// because the rest may hold a key.
+/// because the rest may contain an API key.
 #[derive(Clone, PartialEq, Eq)]
 pub struct EndpointUrl(pub(crate) Url);
 
 impl EndpointUrl {
-    /// Returns the whole URL, keys included.
+    /// Returns the whole URL, including any API keys and credentials.
     pub fn expose(&self) -> &str {
         self.0.as_str()
     }
@@ -39,8 +39,8 @@ impl EndpointUrl {
         self.0.port_or_known_default() == Some(address.port()) && ip.is_ok_and(is_here)
     }
 
-    /// Returns the parts of the URL and of its headers that may be keys. Providers repeat them in
-    /// their errors.
+    /// Returns the parts of the URL and of its headers that may be API keys. Providers repeat them
+    /// in their errors.
     pub(crate) fn secrets(&self, headers: &HeaderMap) -> Vec<String> {
         let url = &self.0;
         let path = if self.ipc_path().is_some() { "" } else { url.path() };

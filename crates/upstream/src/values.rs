@@ -1,4 +1,4 @@
-//! The cache of upstream values, with their encodings for the journal, memory and the Raft log.
+//! The cache of upstream values, with their encodings for the disk cache, memory and the Raft log.
 
 use alloy_primitives::{
     Address, B256, Bytes, KECCAK256_EMPTY, U256, keccak256,
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use std::fmt;
 
-/// The key of an upstream value.
+/// Identifies an account, storage slot or block hash to read from the upstream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Key {
     /// An account with its code.
@@ -35,13 +35,13 @@ impl fmt::Display for Key {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Record {
-    /// Address, nonce, balance and code.
+    /// An account's address, nonce, balance and code.
     Account(Address, u64, U256, Bytes),
-    /// Address, slot and value.
+    /// A storage slot's account address, index and value.
     Slot(Address, U256, U256),
-    /// Number and hash.
+    /// A block's number and hash.
     BlockHash(u64, B256),
-    /// A method with its parameters, and the result.
+    /// A JSON-RPC call's method and parameters, and its result.
     Response(String, Box<RawValue>),
 }
 
@@ -190,10 +190,10 @@ impl Values {
     pub(crate) fn evict_logged(&mut self) -> usize {
         let Some(logged) = &self.logged else { return 0 };
         let mut conflicts = 0;
-        self.memory.retain(|key, own| {
-            let Ok(Some(first)) = logged(key) else { return true };
+        self.memory.retain(|key, fetched| {
+            let Ok(Some(logged_value)) = logged(key) else { return true };
             // Responses never conflict, because clients serialise the same block differently.
-            conflicts += usize::from(first != *own && key[0] != Kind::Response as u8);
+            conflicts += usize::from(logged_value != *fetched && key[0] != Kind::Response as u8);
             false
         });
         conflicts
@@ -325,9 +325,9 @@ mod tests {
 
     #[test]
     fn fork_state_from_the_raft_log_takes_precedence_over_a_later_upstream_fetch() {
-        let mut first = Values::new(0, None);
-        first.insert(account(5));
-        let mut values = Values::new(0, Some(Box::new(move |key| first.bytes(*key))));
+        let mut logged = Values::new(0, None);
+        logged.insert(account(5));
+        let mut values = Values::new(0, Some(Box::new(move |key| logged.bytes(*key))));
         values.insert(account(6));
         values.insert(Record::Slot(ADDRESS, U256::ONE, U256::ONE));
         assert_eq!(values.account(ADDRESS).unwrap().unwrap().unwrap().balance, U256::from(5));

@@ -11,7 +11,7 @@ use alloy_trie::{
 use blockraft_primitives::{Account, AccountChange, ChainSpec, StateDiff, StateError, StateReader};
 use std::collections::BTreeMap;
 
-/// Nibbles of a hashed key.
+/// The number of nibbles in a hashed trie key.
 const KEY_NIBBLES: usize = 64;
 
 /// The part of a block's parent state that a witness holds. A read of anything else is an error.
@@ -23,7 +23,7 @@ pub struct WitnessState {
     block_hashes: BTreeMap<u64, B256>,
 }
 
-/// The leaves and the hashes of unopened nodes of a trie, by position.
+/// The leaves and the hashes of unresolved nodes of a trie, by position.
 type Items = BTreeMap<Nibbles, Item>;
 
 enum Item {
@@ -92,10 +92,10 @@ impl WitnessState {
     }
 
     fn get(&self, root: B256, key: B256) -> Result<Option<Vec<u8>>, StateError> {
-        let mut items = closed(root);
+        let mut trie = closed(root);
         let path = Nibbles::unpack(key);
-        self.open_path(&mut items, path)?;
-        Ok(match items.remove(&path) {
+        self.open_path(&mut trie, path)?;
+        Ok(match trie.remove(&path) {
             Some(Item::Value(value)) => Some(value),
             _ => None,
         })
@@ -106,27 +106,27 @@ impl WitnessState {
         if writes.is_empty() {
             return Ok(root);
         }
-        let mut items = closed(root);
+        let mut trie = closed(root);
         for (key, value) in writes {
             let path = Nibbles::unpack(key);
-            self.open_path(&mut items, path)?;
+            self.open_path(&mut trie, path)?;
             match value {
-                Some(value) => items.insert(path, Item::Value(value)),
-                None => items.remove(&path),
+                Some(value) => trie.insert(path, Item::Value(value)),
+                None => trie.remove(&path),
             };
         }
         // The builder assumes that an unresolved node is a branch. A leaf or extension that has
         // lost its siblings moves up, so the witness holds it, and it is resolved here. If the
         // witness lacks it, the root is wrong.
         let mut builder = HashBuilder::default();
-        while let Some((position, item)) = items.pop_first() {
+        while let Some((position, item)) = trie.pop_first() {
             match item {
                 Item::Value(value) => builder.add_leaf(position, &value),
                 Item::Node(node) => match (node.as_hash(), self.node(&node)) {
                     (Some(hash), Err(_) | Ok(TrieNode::Branch(_))) => {
                         builder.add_branch(position, hash, false)
                     }
-                    (_, node) => open(&mut items, position, node?)?,
+                    (_, node) => open(&mut trie, position, node?)?,
                 },
             }
         }
@@ -134,13 +134,13 @@ impl WitnessState {
     }
 
     /// Resolves the nodes on the path to a key.
-    fn open_path(&self, items: &mut Items, path: Nibbles) -> Result<(), StateError> {
+    fn open_path(&self, trie: &mut Items, path: Nibbles) -> Result<(), StateError> {
         while let Some((&position, Item::Node(node))) =
-            items.range(..=path).next_back().filter(|(position, _)| path.starts_with(position))
+            trie.range(..=path).next_back().filter(|(position, _)| path.starts_with(position))
         {
             let node = self.node(node)?;
-            items.remove(&position);
-            open(items, position, node)?;
+            trie.remove(&position);
+            open(trie, position, node)?;
         }
         Ok(())
     }
@@ -163,15 +163,15 @@ fn closed(root: B256) -> Items {
     root.into_iter().collect()
 }
 
-/// Adds the children of a node.
-fn open(items: &mut Items, position: Nibbles, node: TrieNode) -> Result<(), StateError> {
+/// Inserts the children or the value of a resolved node into a partial trie.
+fn open(trie: &mut Items, position: Nibbles, node: TrieNode) -> Result<(), StateError> {
     let mut add = |below: Nibbles, item: Item| {
         let len = position.len() + below.len();
         let fits = match item {
             Item::Value(_) => len == KEY_NIBBLES,
             Item::Node(_) => !below.is_empty() && len <= KEY_NIBBLES,
         };
-        let added = fits.then(|| drop(items.insert(position.join(&below), item)));
+        let added = fits.then(|| drop(trie.insert(position.join(&below), item)));
         added.ok_or_else(|| {
             StateError::Remote("the witness has a key of another length than a hash".to_owned())
         })

@@ -16,7 +16,7 @@ use blockraft_primitives::ChainSpec;
 /// Maximum RLP size of a block from Osaka on: 10 MiB minus a margin of 2 MiB (EIP-7934).
 const BLOCK_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// Checks that the body matches the header's commitments and the fork's rules. Needs no state.
+/// Checks that the body matches the header's commitments and the hardfork's rules. Needs no state.
 pub fn check_body(spec: &ChainSpec, block: &Block<TxEnvelope>) -> Result<(), ConsensusError> {
     let Block { header, body } = block;
     if spec.signers().is_some() {

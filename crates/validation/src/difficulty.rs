@@ -5,7 +5,7 @@ use alloy_hardforks::{EthereumHardfork, EthereumHardforks};
 use alloy_primitives::U256;
 use blockraft_primitives::ChainSpec;
 
-/// The minimum difficulty.
+/// The minimum difficulty of a proof-of-work block.
 const DIFFICULTY_MIN: u64 = 131_072;
 /// The adjustment step is the parent's difficulty divided by this, times a factor.
 const STEP_DIVISOR: u64 = 2048;
@@ -14,22 +14,22 @@ const BOMB_PERIOD: u64 = 100_000;
 /// The minimum adjustment factor (EIP-2).
 const FACTOR_MIN: i64 = -99;
 
-/// Difficulty of the proof-of-work block at `timestamp` that follows `parent` (yellow paper, EIP-2,
-/// EIP-100, and the delays of the bomb).
+/// Computes the difficulty of the proof-of-work block at `timestamp` that follows `parent` (yellow
+/// paper, EIP-2, EIP-100, and the delays of the bomb).
 pub fn next_difficulty(spec: &ChainSpec, parent: &Header, timestamp: u64) -> U256 {
     let number = parent.number + 1;
     let elapsed = timestamp.saturating_sub(parent.timestamp);
     let step = parent.difficulty / U256::from(STEP_DIVISOR);
     let factor = factor(spec, parent, number, elapsed);
     let change = step.saturating_mul(U256::from(factor.unsigned_abs()));
-    let moved = if factor < 0 {
+    let adjusted = if factor < 0 {
         parent.difficulty.saturating_sub(change)
     } else {
         parent.difficulty.saturating_add(change)
     };
-    let floor = moved.max(U256::from(DIFFICULTY_MIN));
-    let bombed = floor.saturating_add(bomb(spec, number));
-    bombed.max(U256::from(DIFFICULTY_MIN))
+    let floor = adjusted.max(U256::from(DIFFICULTY_MIN));
+    let with_bomb = floor.saturating_add(bomb(spec, number));
+    with_bomb.max(U256::from(DIFFICULTY_MIN))
 }
 
 fn factor(spec: &ChainSpec, parent: &Header, number: u64, elapsed: u64) -> i64 {
@@ -47,7 +47,7 @@ fn factor(spec: &ChainSpec, parent: &Header, number: u64, elapsed: u64) -> i64 {
 }
 
 /// Returns the difficulty bomb's term, which doubles every 100,000 blocks after a delay that
-/// depends on the fork.
+/// depends on the hardfork.
 fn bomb(spec: &ChainSpec, number: u64) -> U256 {
     let delays = [
         (EthereumHardfork::GrayGlacier, 11_400_000),
@@ -57,8 +57,9 @@ fn bomb(spec: &ChainSpec, number: u64) -> U256 {
         (EthereumHardfork::Constantinople, 5_000_000),
         (EthereumHardfork::Byzantium, 3_000_000),
     ];
-    let active = |fork| spec.ethereum_fork_activation(fork).active_at_block(number);
-    let delay = delays.iter().find(|(fork, _)| active(*fork)).map_or(0, |(_, delay)| *delay);
+    let active = |hardfork| spec.ethereum_fork_activation(hardfork).active_at_block(number);
+    let delay =
+        delays.iter().find(|(hardfork, _)| active(*hardfork)).map_or(0, |(_, delay)| *delay);
     let periods = number.saturating_sub(delay) / BOMB_PERIOD;
     match periods.checked_sub(2) {
         Some(exponent) => U256::ONE << usize::try_from(exponent.min(255)).expect("at most 255"),

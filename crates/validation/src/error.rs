@@ -11,7 +11,7 @@ pub enum ConsensusError {
     /// The parent hash does not match the parent block.
     #[error("parent hash {got}, expected {expected}")]
     ParentHash {
-        /// The value in the header.
+        /// The value in the invalid block's header.
         got: B256,
         /// The parent's hash.
         expected: B256,
@@ -19,17 +19,17 @@ pub enum ConsensusError {
     /// The block number is not the parent's plus one.
     #[error("block number {got}, expected {expected}")]
     Number {
-        /// The value in the header.
+        /// The value in the invalid block's header.
         got: u64,
-        /// The parent's plus one.
+        /// The parent's block number plus one.
         expected: u64,
     },
     /// The timestamp does not advance from the parent's.
     #[error("timestamp {got} is not above the parent's {parent}")]
     Timestamp {
-        /// The value in the header.
+        /// The value in the invalid block's header.
         got: u64,
-        /// The parent's.
+        /// The parent's timestamp.
         parent: u64,
     },
     /// The extra data is longer than 32 bytes.
@@ -44,15 +44,15 @@ pub enum ConsensusError {
     /// The gas limit is below 5000 or does not fit in 63 bits.
     #[error("gas limit {got} is out of range")]
     GasLimitRange {
-        /// The value in the header.
+        /// The value in the invalid block's header.
         got: u64,
     },
     /// The gas limit differs from the parent's by 1/1024 or more.
     #[error("gas limit {got} is too far from the parent's {parent}")]
     GasLimitStep {
-        /// The value in the header.
+        /// The value in the invalid block's header.
         got: u64,
-        /// The parent's, doubled at the London fork.
+        /// The parent's gas limit, doubled at the London hardfork.
         parent: u64,
     },
     /// The gas used exceeds the gas limit.
@@ -66,34 +66,35 @@ pub enum ConsensusError {
     /// The base fee does not follow from the parent (EIP-1559).
     #[error("base fee {got:?}, expected {expected:?}")]
     BaseFee {
-        /// The value in the header.
+        /// The value in the invalid block's header.
         got: Option<u64>,
-        /// From the parent; `None` before London.
+        /// The base fee computed from the parent; `None` before London.
         expected: Option<u64>,
     },
     /// The difficulty does not match the formula, or is not zero after the merge (EIP-3675).
     #[error("difficulty {got}, expected {expected}")]
     Difficulty {
-        /// The value in the header.
+        /// The value in the invalid block's header.
         got: U256,
-        /// From the parent.
+        /// The difficulty computed from the parent.
         expected: U256,
     },
-    /// The difficulty is not one that the signers' engine uses.
+    /// The difficulty is not one that the proof-of-authority engine uses.
     #[error("difficulty {got} is not possible under {engine}")]
     SignerDifficulty {
-        /// The value in the header.
+        /// The value in the invalid block's header.
         got: U256,
-        /// The engine at the block's height.
+        /// The proof-of-authority engine at the block's height.
         engine: SignerEngine,
     },
-    /// The extra data of a signers' block is malformed.
+    /// The extra data of a proof-of-authority block is malformed.
     #[error(transparent)]
     Seal(#[from] SealError),
-    /// A signers' block has ommers.
+    /// A proof-of-authority block has ommers.
     #[error("a block of signers has no ommers")]
     SignerOmmers,
-    /// A signers' block comes after the merge, a take-over or one of the cluster's own blocks.
+    /// A proof-of-authority block comes after the merge, a take-over or one of the cluster's own
+    /// blocks.
     #[error("a block of signers cannot follow the take-over or the merge")]
     SignersEnded,
     /// The timestamp is in nanoseconds, as on GoQuorum's Raft chains.
@@ -102,10 +103,10 @@ pub enum ConsensusError {
          whose `alloc` has the accounts of a state dump"
     )]
     Nanoseconds {
-        /// The value in the header.
+        /// The value in the invalid block's header.
         got: u64,
     },
-    /// A transaction is a private one of GoQuorum.
+    /// The block contains a GoQuorum private transaction.
     #[error(
         "transaction {index} is a private transaction of GoQuorum (v is 37 or 38), which cannot be executed: start a new chain \
          whose `alloc` has the accounts of a state dump"
@@ -117,10 +118,10 @@ pub enum ConsensusError {
     /// The nonce is not zero after the merge (EIP-3675).
     #[error("nonce is not zero")]
     Nonce,
-    /// The header has a field that its fork does not define, or lacks one that it requires.
+    /// The header has a field that its hardfork does not define, or lacks one that it requires.
     #[error("header field {field} is {}", if *.present { "not known in this fork" } else { "missing" })]
     Field {
-        /// The field's name.
+        /// The JSON name of the header field.
         field: &'static str,
         /// Whether the header has the field.
         present: bool,
@@ -128,25 +129,26 @@ pub enum ConsensusError {
     /// The excess blob gas does not follow from the parent (EIP-4844, EIP-7918).
     #[error("excess blob gas {got}, expected {expected}")]
     ExcessBlobGas {
-        /// The value in the header.
+        /// The value in the invalid block's header.
         got: u64,
-        /// From the parent.
+        /// The excess blob gas computed from the parent.
         expected: u64,
     },
-    /// The blob gas used exceeds the fork's maximum or is not a whole number of blobs (EIP-4844).
+    /// The blob gas used exceeds the hardfork's maximum or is not a whole number of blobs
+    /// (EIP-4844).
     #[error("blob gas used {got} is not possible, the maximum is {limit}")]
     BlobGasRange {
-        /// The value in the header.
+        /// The value in the invalid block's header.
         got: u64,
-        /// The fork's maximum.
+        /// The hardfork's maximum blob gas per block.
         limit: u64,
     },
     /// The blob gas used differs from the sum over the transactions (EIP-4844).
     #[error("blob gas used {got}, expected {expected}")]
     BlobGasUsed {
-        /// The value in the header.
+        /// The value in the invalid block's header.
         got: u64,
-        /// From the transactions.
+        /// The sum of the transactions' blob gas.
         expected: u64,
     },
     /// Too many blobs in the block's transactions (EIP-4844).
@@ -154,31 +156,31 @@ pub enum ConsensusError {
     TooManyBlobs {
         /// The blob gas of the transactions.
         got: u64,
-        /// The fork's maximum.
+        /// The hardfork's maximum blob gas per block.
         limit: u64,
     },
     /// The transactions root does not match the body.
     #[error("transactions root {got}, expected {expected}")]
     TransactionsRoot {
-        /// The value in the header.
+        /// The value in the invalid block's header.
         got: B256,
-        /// Computed from the body.
+        /// The value computed from the block body.
         expected: B256,
     },
     /// The withdrawals root does not match the body (EIP-4895).
     #[error("withdrawals root {got:?}, expected {expected:?}")]
     WithdrawalsRoot {
-        /// The value in the header.
+        /// The value in the invalid block's header.
         got: Option<B256>,
-        /// Computed from the body.
+        /// The value computed from the block body.
         expected: Option<B256>,
     },
     /// The ommers hash does not match the body.
     #[error("ommers hash {got}, expected {expected}")]
     OmmersHash {
-        /// The value in the header.
+        /// The value in the invalid block's header.
         got: B256,
-        /// Computed from the body.
+        /// The value computed from the block body.
         expected: B256,
     },
     /// The block has ommers after the merge (EIP-3675).
@@ -207,15 +209,15 @@ pub enum ConsensusError {
     Ommer {
         /// The ommer's hash.
         hash: B256,
-        /// The rule that it breaks.
+        /// The rule that the ommer's header breaks.
         error: Box<Self>,
     },
     /// The block exceeds the RLP size limit (EIP-7934).
     #[error("block of {got} bytes, at most {limit} are allowed")]
     BlockSize {
-        /// RLP length.
+        /// The block's RLP size in bytes.
         got: usize,
-        /// The fork's maximum.
+        /// The maximum RLP size of a block in bytes.
         limit: usize,
     },
     /// A transaction in the block includes its blob sidecar (EIP-4844).
@@ -224,13 +226,13 @@ pub enum ConsensusError {
         /// Index of the transaction in the block.
         index: usize,
     },
-    /// A signature that recovers to no address, or one with a high `s` (EIP-2).
+    /// A transaction's signature recovers to no address, or has a high `s` (EIP-2).
     #[error("transaction {index} has an invalid signature")]
     Signature {
         /// Index of the transaction in the block.
         index: usize,
     },
-    /// A replay-protected signature before EIP-155.
+    /// A transaction has a replay-protected signature before EIP-155 is active.
     #[error("transaction {index} is replay-protected before EIP-155")]
     ReplayProtection {
         /// Index of the transaction in the block.
@@ -239,10 +241,10 @@ pub enum ConsensusError {
     /// The block access list is malformed (EIP-7928).
     #[error("{rule}")]
     AccessList {
-        /// The rule that it breaks.
+        /// The rule that the block access list breaks.
         rule: BlockAccessListValidationError,
     },
-    /// A system contract that this fork requires has no code (EIP-7002, EIP-7251).
+    /// A system contract that the active hardfork requires has no code (EIP-7002, EIP-7251).
     #[error("no code at system contract {address}")]
     SystemContract {
         /// The contract's address.

@@ -10,7 +10,7 @@ use alloy_hardforks::{EthereumHardfork, EthereumHardforks, ForkCondition};
 use alloy_primitives::{B64, U256};
 use blockraft_primitives::{ChainSpec, Hardfork, SealError, SignerEngine, SignerRules};
 
-// A new hard fork may add header fields, or rules for headers and bodies.
+// A new hardfork may add header fields, or rules for headers and bodies.
 const _: () = Hardfork::Amsterdam.assert_newest();
 
 /// The ways in which a cluster's own chain deviates from Ethereum's header rules.
@@ -21,8 +21,8 @@ pub struct HeaderRules {
     pub equal_timestamps: bool,
     /// Whether the base fee is fixed at zero.
     pub gasless: bool,
-    /// The genesis file's `baseFeePerGas`. In Besu it is also the base fee of a later London's
-    /// first block.
+    /// The genesis file's `baseFeePerGas`. If London activates after genesis, Besu also uses it as
+    /// the base fee of the first London block.
     pub genesis_base_fee: Option<u128>,
 }
 
@@ -33,8 +33,8 @@ const GAS_LIMIT_STEP_DIVISOR: u64 = 1024;
 const DAO_EXTRA_DATA: &[u8] = b"dao-hard-fork";
 const DAO_EXTRA_DATA_BLOCKS: u64 = 10;
 
-/// Whether `header` may follow `parent`. Proof-of-work seals and the rights of signers are not
-/// checked.
+/// Validates `header` against its parent. Proof-of-work seals and the authorization of signers are
+/// not checked.
 pub fn check_header(
     spec: &ChainSpec,
     rules: HeaderRules,
@@ -99,8 +99,8 @@ fn check_place(
         let expected = parent.number.saturating_add(1);
         return Err(ConsensusError::Number { got: header.number, expected });
     }
-    let first = parent.timestamp.saturating_add(u64::from(!equal_timestamps));
-    if header.timestamp < first {
+    let earliest = parent.timestamp.saturating_add(u64::from(!equal_timestamps));
+    if header.timestamp < earliest {
         let got = header.timestamp;
         return Err(ConsensusError::Timestamp { got, parent: parent.timestamp });
     }
@@ -133,14 +133,14 @@ fn check_gas(spec: &ChainSpec, parent: &Header, header: &Header) -> Result<(), C
         return Ok(());
     }
     let london = spec.is_london_active_at_block(header.number);
-    let from = if london && !spec.is_london_active_at_block(parent.number) {
+    let parent_limit = if london && !spec.is_london_active_at_block(parent.number) {
         let elasticity = BaseFeeParams::ethereum().elasticity_multiplier as u64;
         parent.gas_limit.saturating_mul(elasticity).min(GAS_LIMIT_MAX)
     } else {
         parent.gas_limit
     };
-    if got.abs_diff(from) >= from / GAS_LIMIT_STEP_DIVISOR {
-        return Err(ConsensusError::GasLimitStep { got, parent: from });
+    if got.abs_diff(parent_limit) >= parent_limit / GAS_LIMIT_STEP_DIVISOR {
+        return Err(ConsensusError::GasLimitStep { got, parent: parent_limit });
     }
     Ok(())
 }
@@ -177,32 +177,32 @@ fn check_base_fee(
 
 fn check_difficulty(
     spec: &ChainSpec,
-    merged: bool,
+    is_merged: bool,
     parent: &Header,
     header: &Header,
 ) -> Result<(), ConsensusError> {
     let expected =
-        if merged { U256::ZERO } else { next_difficulty(spec, parent, header.timestamp) };
+        if is_merged { U256::ZERO } else { next_difficulty(spec, parent, header.timestamp) };
     if header.difficulty != expected {
         return Err(ConsensusError::Difficulty { got: header.difficulty, expected });
     }
-    if merged && header.nonce != B64::ZERO {
+    if is_merged && header.nonce != B64::ZERO {
         return Err(ConsensusError::Nonce);
     }
-    if merged && header.ommers_hash != EMPTY_OMMER_ROOT_HASH {
+    if is_merged && header.ommers_hash != EMPTY_OMMER_ROOT_HASH {
         return Err(ConsensusError::OmmersAfterMerge);
     }
     Ok(())
 }
 
-/// Checks that each fork-specific field is present exactly if its fork is active.
+/// Checks that each hardfork-specific field is present exactly if its hardfork is active.
 fn check_fields(spec: &ChainSpec, header: &Header) -> Result<(), ConsensusError> {
     let time = header.timestamp;
     let shanghai = spec.is_shanghai_active_at_timestamp(time);
     let cancun = spec.is_cancun_active_at_timestamp(time);
     let prague = spec.is_prague_active_at_timestamp(time);
     let amsterdam = spec.is_amsterdam_active_at_timestamp(time);
-    // Some releases of Besu leave the withdrawals out of a signers' block.
+    // Some releases of Besu leave the withdrawals out of a proof-of-authority block.
     let omits_withdrawals =
         header.withdrawals_root.is_none() && spec.signer_rules(header).is_some();
     // Before 26.1 Besu omits the beacon root, and its encoding of the header ends there.
@@ -216,7 +216,7 @@ fn check_fields(spec: &ChainSpec, header: &Header) -> Result<(), ConsensusError>
         ("blockAccessListHash", header.block_access_list_hash.is_some(), amsterdam),
         ("slotNumber", header.slot_number.is_some(), amsterdam),
     ];
-    match fields.into_iter().find(|(_, present, known)| present != known) {
+    match fields.into_iter().find(|(_, present, is_required)| present != is_required) {
         Some((field, present, _)) => Err(ConsensusError::Field { field, present }),
         None => Ok(()),
     }

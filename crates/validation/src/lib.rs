@@ -6,7 +6,8 @@
 //!
 //! **Invariants**: pure: no clock, no randomness, no file, no await. A [`ConsensusError`] names the
 //! broken rule. Proof-of-work seals are not checked: test chains are made without them, and mainnet
-//! has been merged for years. Nor are the rights and votes of signers under Clique, IBFT and QBFT.
+//! has been merged for years. Nor are the authorization and votes of signers under Clique, IBFT and
+//! QBFT.
 
 mod body;
 mod difficulty;

@@ -12,8 +12,8 @@ const NANOSECONDS: Range<u64> = 1_000_000_000_000_000_000..10_000_000_000_000_00
 /// values.
 const PRIVATE_CHAIN_ID: u64 = 1;
 
-/// Refuses a block of a Raft chain, whose timestamp is in nanoseconds, and a block with a private
-/// transaction.
+/// Rejects GoQuorum blocks that cannot be executed: those of its Raft consensus, whose timestamps
+/// are in nanoseconds, and those with a private transaction.
 pub fn check_quorum_block(
     spec: &ChainSpec,
     block: &Block<TxEnvelope>,

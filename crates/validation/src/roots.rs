@@ -1,5 +1,5 @@
-//! Roots and blooms of a block's body. Computed on the caller's rayon pool, several hashes at a
-//! time, with one bloom for each log.
+//! Computes a block's transactions root, receipts root and logs bloom, on the caller's rayon pool
+//! and with batched hashing.
 
 mod receipt;
 
@@ -27,7 +27,7 @@ const PIECE_LEN: usize = 128;
 /// Average number of distinct addresses and topics per receipt.
 const INPUTS_OF_EACH: usize = 4;
 
-/// Receipts root and block bloom.
+/// Computes a block's receipts root and logs bloom.
 pub fn receipts_root_and_bloom(
     transactions: &[Transaction],
     receipts: &[Receipt],
@@ -39,18 +39,19 @@ pub fn receipts_root_and_bloom(
 /// transactions run.
 #[derive(Debug, Default)]
 pub struct HashedReceipts {
-    /// Hashes of the leaves.
+    /// Hashes of the receipts' trie leaves, in block order.
     hashes: Vec<B256>,
     bloom: Bloom,
 }
 
 impl HashedReceipts {
-    /// Hashes consecutive receipts, from the block's receipt `first` on.
+    /// Hashes consecutive receipts in parallel. `first` is the block index of the first one.
     pub fn new(tx_types: &[u8], first: usize, receipts: &[Receipt]) -> Self {
-        let together = chunk_len(receipts.len());
-        let parts = receipts.par_chunks(together).zip(tx_types.par_chunks(together)).enumerate();
-        let hashed = parts.map(|(part, (receipts, tx_types))| {
-            Self::on_this_thread(tx_types, first + part * together, receipts)
+        let chunk_size = chunk_len(receipts.len());
+        let chunks =
+            receipts.par_chunks(chunk_size).zip(tx_types.par_chunks(chunk_size)).enumerate();
+        let hashed = chunks.map(|(chunk_index, (receipts, tx_types))| {
+            Self::on_this_thread(tx_types, first + chunk_index * chunk_size, receipts)
         });
         hashed.reduce(Self::default, Self::followed_by)
     }
@@ -58,22 +59,23 @@ impl HashedReceipts {
     /// Like [`Self::new`], but runs on the calling thread only.
     pub fn on_this_thread(tx_types: &[u8], first: usize, receipts: &[Receipt]) -> Self {
         let blooms = blooms(receipts);
-        let places: Vec<usize> = (0..receipts.len()).collect();
-        let hashes = hash_all(&places, |at, out| {
-            let receipt = EncodedReceipt::new(&receipts[*at], tx_types[*at], &blooms[*at]);
-            put_leaf(first + at, &receipt, out);
+        let indices: Vec<usize> = (0..receipts.len()).collect();
+        let hashes = hash_all(&indices, |index, out| {
+            let receipt = EncodedReceipt::new(&receipts[*index], tx_types[*index], &blooms[*index]);
+            put_leaf(first + index, &receipt, out);
         });
         Self { hashes, bloom: blooms.into_iter().fold(Bloom::ZERO, BitOr::bitor) }
     }
 
-    /// Appends the next receipts.
+    /// Appends the hashes and bloom of the receipts that follow in the block.
     pub fn followed_by(mut self, mut next: Self) -> Self {
         self.hashes.append(&mut next.hashes);
         self.bloom |= next.bloom;
         self
     }
 
-    /// Root and bloom of all receipts of the block. Hashes those that are missing.
+    /// Returns the receipts root and logs bloom of the whole block, first hashing the receipts that
+    /// are not hashed yet.
     pub fn root_and_bloom(
         self,
         transactions: &[Transaction],
@@ -92,7 +94,7 @@ impl HashedReceipts {
     }
 }
 
-/// Root of the transaction trie.
+/// Computes the root of a block's transaction trie.
 pub fn transactions_root<T: Encodable2718 + Sync>(transactions: &[T]) -> B256 {
     let indices: Vec<usize> = (0..transactions.len()).collect();
     let hashes =
@@ -121,15 +123,15 @@ impl<T: Encodable2718> Leaf for &T {
     }
 }
 
-/// The bloom of each receipt.
+/// Returns the logs bloom of each receipt.
 fn blooms(receipts: &[Receipt]) -> Vec<Bloom> {
     if receipts.iter().all(|receipt| receipt.logs.len() <= PIECE_LEN) {
         let logs: Vec<&[Log]> = receipts.iter().map(|receipt| receipt.logs.as_slice()).collect();
         return blooms_of_pieces(&logs);
     }
     let whole = |receipt: &Receipt| {
-        let pieces = receipt.logs.par_chunks(PIECE_LEN);
-        pieces.map(|logs| blooms_of_pieces(&[logs])[0]).reduce(|| Bloom::ZERO, BitOr::bitor)
+        let chunks = receipt.logs.par_chunks(PIECE_LEN);
+        chunks.map(|logs| blooms_of_pieces(&[logs])[0]).reduce(|| Bloom::ZERO, BitOr::bitor)
     };
     receipts.iter().map(whole).collect()
 }
@@ -154,44 +156,44 @@ fn place_of(input: &[u8]) -> usize {
     (spread as usize + input.len()) % REMEMBERED
 }
 
-fn blooms_of_pieces(pieces: &[&[Log]]) -> Vec<Bloom> {
-    let mut remembered = [LoggedInput::default(); REMEMBERED];
-    let mut inputs: Vec<(&[u8], B256)> = Vec::with_capacity(INPUTS_OF_EACH * pieces.len());
-    let mut logged: Vec<(usize, u32)> = Vec::with_capacity(INPUTS_OF_EACH * pieces.len());
-    for (piece, logs) in pieces.iter().enumerate() {
+fn blooms_of_pieces(chunks: &[&[Log]]) -> Vec<Bloom> {
+    let mut cache = [LoggedInput::default(); REMEMBERED];
+    let mut inputs: Vec<(&[u8], B256)> = Vec::with_capacity(INPUTS_OF_EACH * chunks.len());
+    let mut logged: Vec<(usize, u32)> = Vec::with_capacity(INPUTS_OF_EACH * chunks.len());
+    for (chunk, logs) in chunks.iter().enumerate() {
         for log in *logs {
             let topics = log.topics().iter().map(|topic| topic.as_slice());
             for input in std::iter::once(log.address.as_slice()).chain(topics) {
-                let last = &mut remembered[place_of(input)];
+                let last = &mut cache[place_of(input)];
                 if last.input != input {
                     let number = inputs.len() as u32;
                     inputs.push((input, B256::ZERO));
-                    *last = LoggedInput { input, number, piece };
-                } else if last.piece == piece {
-                    // The bloom of the piece has it already.
+                    *last = LoggedInput { input, number, piece: chunk };
+                } else if last.piece == chunk {
+                    // This chunk's bloom already contains the input.
                     continue;
                 }
-                last.piece = piece;
-                logged.push((piece, last.number));
+                last.piece = chunk;
+                logged.push((chunk, last.number));
             }
         }
     }
     hash_short(&mut inputs, |(input, hash)| (input, hash));
-    let mut blooms = vec![Bloom::ZERO; pieces.len()];
-    for (piece, number) in logged {
-        blooms[piece].accrue(BloomInput::Hash(inputs[number as usize].1));
+    let mut blooms = vec![Bloom::ZERO; chunks.len()];
+    for (chunk, number) in logged {
+        blooms[chunk].accrue(BloomInput::Hash(inputs[number as usize].1));
     }
     blooms
 }
 
-/// Up to sixteen leaves under one branch of the trie, by the last nibble of their keys.
+/// Up to 16 consecutive leaves under one branch, whose keys differ only in the last nibble.
 struct Group {
     first: usize,
     len: usize,
 }
 
-/// The root of a trie of values under their RLP-encoded indices, computed from the hashes of its
-/// leaves. `put_value` writes the value of a leaf without neighbours.
+/// Computes the root of a trie keyed by RLP-encoded indices, from the hashes of its leaves.
+/// `put_value` writes the value of a leaf that has no siblings.
 fn ordered_root(leaves: &[B256], put_value: impl Fn(usize, &mut Vec<u8>)) -> B256 {
     if leaves.is_empty() {
         return EMPTY_ROOT_HASH;
@@ -216,7 +218,8 @@ fn ordered_root(leaves: &[B256], put_value: impl Fn(usize, &mut Vec<u8>)) -> B25
     builder.root()
 }
 
-/// All indices in the order of their keys. Index zero has the key 0x80, between 127 and 128.
+/// Groups the indices below `count` by their parent branch, in key order. Index zero has the key
+/// 0x80, between 127 and 128.
 fn groups(count: usize) -> Vec<Group> {
     let group = |first: usize, end: usize| Group { first, len: end.min(count) - first };
     let mut groups = Vec::with_capacity(count / 16 + 2);
@@ -231,7 +234,7 @@ fn key_of(index: usize) -> Nibbles {
     Nibbles::unpack(alloy_rlp::encode(index))
 }
 
-/// Parts of the work for each thread. More than one, because some take longer than others.
+/// Number of chunks of work per thread. More than one, because some take longer than others.
 const PARTS_PER_THREAD: usize = 4;
 
 /// The minimum and maximum number of items that are hashed together.
@@ -245,7 +248,7 @@ fn chunk_len(count: usize) -> usize {
     part.clamp(*HASHED_TOGETHER.start(), *HASHED_TOGETHER.end())
 }
 
-/// [`hash_all`] with smaller parts for threads.
+/// Like [`hash_all`], but distributes smaller chunks over the threads.
 fn hash_in_parts<T: Sync>(items: &[T], bytes: impl Fn(&T, &mut Vec<u8>) + Sync) -> Vec<B256> {
     items
         .par_chunks(chunk_len(items.len()))
@@ -268,7 +271,7 @@ fn put_leaf(index: usize, leaf: &impl Leaf, out: &mut Vec<u8>) {
     leaf.write(out);
 }
 
-/// Writes the branch over a group, which has no value of its own.
+/// Encodes the branch node above a group of leaves. The branch has no value.
 fn put_branch(group: &Group, leaves: &[B256], out: &mut Vec<u8>) {
     let before = group.first % 16;
     let after = 16 - before - group.len;

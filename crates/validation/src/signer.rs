@@ -1,4 +1,4 @@
-//! Sender recovery under the signature rules of a block's fork.
+//! Sender recovery under the signature rules of a block's hardfork.
 
 use crate::ConsensusError;
 use alloy_consensus::{Transaction as _, TxEnvelope, transaction::Recovered};

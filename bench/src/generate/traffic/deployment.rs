@@ -29,7 +29,8 @@ use std::{
 /// The account that deploys the contracts and provides their liquidity. It is not in the genesis.
 const DEPLOYER: Address = Address::repeat_byte(0xde);
 const GAS_LIMIT: u64 = 10_000_000;
-/// Each side of a pool, and each holder's tokens, in the smallest unit.
+/// The initial amount on each side of a pool and in each holder's balance, in the token's smallest
+/// unit.
 const LIQUIDITY: u128 = 1_000_000 * ETHER;
 /// The fee tier of the V3 pools: 0.3 %.
 pub(super) const V3_FEE: U24 = U24::from_limbs([3_000]);
@@ -43,7 +44,7 @@ pub(super) enum Uniswap {
     V3,
 }
 
-/// A state with the contracts that have been needed so far.
+/// An in-memory state in which contracts are deployed on first use.
 pub(super) struct Deployment {
     format: Format,
     spec: ChainSpec,
@@ -70,35 +71,44 @@ impl Deployment {
         })
     }
 
-    /// Returns the address of the first instance of a contract.
+    /// Returns the address of the first instance of a contract, and deploys it on first use.
     pub(super) fn contract(&mut self, artifact: Artifact) -> anyhow::Result<Address> {
         self.instance(artifact, 0)
     }
 
-    /// Returns the address of a numbered instance of a contract.
+    /// Returns the address of a numbered instance of a contract, and deploys it on first use.
     pub(super) fn instance(
         &mut self,
         artifact: Artifact,
         number: usize,
     ) -> anyhow::Result<Address> {
-        use Artifact::{
-            AccountFactory, EntryPoint, Safe, SafeFactory, Token, V2Factory, V2Router, V3Factory,
-            V3Positions, V3Router, Weth,
-        };
         if let Some(address) = self.contracts.get(&(artifact, number)) {
             return Ok(*address);
         }
         let arguments = match artifact {
-            Weth | V3Factory | Safe | SafeFactory | EntryPoint => Vec::new(),
-            Token => ("Token".to_owned(), "T".to_owned(), U256::from(u128::MAX), DEPLOYER)
-                .abi_encode_params(),
-            V2Factory => DEPLOYER.abi_encode(),
-            V2Router => (self.contract(V2Factory)?, self.contract(Weth)?).abi_encode_params(),
-            V3Router => (self.contract(V3Factory)?, self.contract(Weth)?).abi_encode_params(),
-            V3Positions => {
-                (self.contract(V3Factory)?, self.contract(Weth)?, Address::ZERO).abi_encode_params()
+            Artifact::Weth
+            | Artifact::V3Factory
+            | Artifact::Safe
+            | Artifact::SafeFactory
+            | Artifact::EntryPoint => Vec::new(),
+            Artifact::Token => {
+                ("Token".to_owned(), "T".to_owned(), U256::from(u128::MAX), DEPLOYER)
+                    .abi_encode_params()
             }
-            AccountFactory => self.contract(EntryPoint)?.abi_encode(),
+            Artifact::V2Factory => DEPLOYER.abi_encode(),
+            Artifact::V2Router => {
+                (self.contract(Artifact::V2Factory)?, self.contract(Artifact::Weth)?)
+                    .abi_encode_params()
+            }
+            Artifact::V3Router => {
+                (self.contract(Artifact::V3Factory)?, self.contract(Artifact::Weth)?)
+                    .abi_encode_params()
+            }
+            Artifact::V3Positions => {
+                (self.contract(Artifact::V3Factory)?, self.contract(Artifact::Weth)?, Address::ZERO)
+                    .abi_encode_params()
+            }
+            Artifact::AccountFactory => self.contract(Artifact::EntryPoint)?.abi_encode(),
         };
         let address = DEPLOYER.create(self.state.accounts[&DEPLOYER].nonce);
         let input = [&artifact.creation_code(self.format)?[..], &arguments].concat();
@@ -121,7 +131,7 @@ impl Deployment {
         })
     }
 
-    /// Gives an account tokens, once.
+    /// Gives an account its initial token balance, unless it was funded before.
     pub(super) fn fund(&mut self, token: Address, holder: Address) -> anyhow::Result<()> {
         if self.holdings.insert((token, holder)) {
             self.call(token, &transferCall { to: holder, value: U256::from(LIQUIDITY) }, 0)?;
@@ -170,7 +180,9 @@ impl Deployment {
     /// zero.
     pub(super) fn into_allocation(mut self) -> BTreeMap<Address, GenesisAccount> {
         let mut allocation = BTreeMap::new();
-        for (address, account) in self.state.accounts.iter().filter(|(_, it)| it.has_code()) {
+        for (address, account) in
+            self.state.accounts.iter().filter(|(_, account)| account.has_code())
+        {
             let slots = self.state.storage.remove(address).unwrap_or_default().into_iter();
             let storage = slots.map(|(slot, value)| (B256::from(slot), B256::from(value)));
             let contract = GenesisAccount::default()

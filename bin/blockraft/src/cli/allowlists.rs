@@ -1,4 +1,4 @@
-//! The flags and files that give the allowlists of senders and deployers.
+//! The flags and files that specify the allowlists of senders and deployers.
 
 use alloy_primitives::Address;
 use anyhow::{Context, anyhow, bail};
@@ -10,7 +10,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The size of the largest file that is read, in bytes. It has room for a full list in UTF-16 with
+/// The maximum size of an allowlist file, in bytes. It has room for a full list in UTF-16 with
 /// comments.
 const FILE_BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// The key of the list in Besu's `permissions_config.toml`, and its name in earlier versions.
@@ -61,13 +61,13 @@ pub(crate) struct AllowlistChangeArgs {
 struct ListArg(Option<Allowlist>);
 
 impl AllowlistArgs {
-    /// Returns the lists of a new chain.
+    /// Returns the sender and deployer allowlists for a new chain's genesis.
     pub(crate) fn lists(&self) -> anyhow::Result<Allowlists> {
         let [senders, deployers] = self.given()?.map(|list| list.and_then(|list| list.0));
         Ok(Allowlists { senders, deployers })
     }
 
-    /// Returns the senders and the deployers, each if a flag gives them.
+    /// Returns the sender and deployer allowlists, each `None` unless a flag specifies it.
     fn given(&self) -> anyhow::Result<[Option<ListArg>; 2]> {
         let given = |list: &Option<ListArg>, file: &Option<PathBuf>| match file {
             Some(path) => read_file(path).map(|list| Some(ListArg(Some(list)))),
@@ -81,7 +81,7 @@ impl AllowlistArgs {
 }
 
 impl AllowlistChangeArgs {
-    /// Returns the changes of the senders and of the deployers.
+    /// Returns the requested changes to the sender allowlist and to the deployer allowlist.
     pub(crate) fn changes(&self) -> anyhow::Result<[Option<AllowlistChange>; 2]> {
         let change = |list: Option<ListArg>, add: &[Address], remove: &[Address]| match list {
             Some(ListArg(list)) => {
@@ -112,8 +112,8 @@ fn parse_address(text: &str) -> Result<Address, String> {
     digits.parse().map_err(|_| {
         // A private key that was pasted by mistake must not be printed in full.
         let shown = text.escape_debug().to_string();
-        let more = if shown.chars().count() > 44 { "..." } else { "" };
-        format!("`{shown:.44}{more}` is not an address, which has 40 hexadecimal digits")
+        let ellipsis = if shown.chars().count() > 44 { "..." } else { "" };
+        format!("`{shown:.44}{ellipsis}` is not an address, which has 40 hexadecimal digits")
     })
 }
 

@@ -1,4 +1,4 @@
-//! Arguments of `blockraft anvil`: anvil's, with its defaults.
+//! Arguments of `blockraft anvil`, which has the same flags and defaults as Foundry's anvil.
 
 use super::{BlockTimeMs, ForkArgs, parse_seconds, parse_wei};
 use crate::accounts::{DERIVATION_PATH, DEV_MNEMONIC};
@@ -147,7 +147,7 @@ pub(crate) enum TransactionOrder {
     Fees,
 }
 
-/// The newest fork; `None` for the built-in one.
+/// The value of `--hardfork`. `None` stands for `latest`, the hardfork of the built-in genesis.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct NewestFork(pub(crate) Option<Hardfork>);
 
@@ -155,7 +155,7 @@ fn parse_fork(name: &str) -> Result<NewestFork, String> {
     if name.eq_ignore_ascii_case("latest") {
         return Ok(NewestFork(None));
     }
-    Hardfork::from_name(name).map(|fork| NewestFork(Some(fork))).ok_or_else(|| {
+    Hardfork::from_name(name).map(|hardfork| NewestFork(Some(hardfork))).ok_or_else(|| {
         let names: Vec<_> = Hardfork::all().map(Hardfork::name).collect();
         format!("unsupported hard fork: expected one of latest, {}", names.join(", "))
     })
@@ -176,10 +176,11 @@ fn parse_funding(text: &str) -> Result<(Address, U256), String> {
     Ok((address, parse_wei(ether)?))
 }
 
-/// A flag of anvil's that has no place above.
+/// An anvil flag that is recognised only for compatibility, and has no field in [`AnvilArgs`].
 #[derive(Debug)]
 struct OtherFlag {
-    /// With other names behind it, and `-x` for a short one.
+    /// The flag's long name followed by its aliases, separated by spaces. A short name is written
+    /// as `-x`.
     names: &'static str,
     values: Values,
     effect: Effect,
@@ -276,7 +277,7 @@ impl OtherFlag {
     }
 }
 
-/// The flags of [`OTHERS`] that were given.
+/// The compatibility flags of [`OTHERS`] that appear on the command line.
 #[derive(Debug, Default)]
 pub(crate) struct OtherFlags(Vec<&'static OtherFlag>);
 
@@ -337,9 +338,9 @@ mod tests {
 
     #[test]
     fn every_anvil_flag_is_accepted_or_rejected_with_a_reason() {
-        let usual =
+        let common_flags =
             ["-vvv", "-p", "0", "-a", "3", "--silent", "--steps-tracing", "--hardfork", "Cancun"];
-        assert_eq!(check(&usual), Ok(Vec::new()));
+        assert_eq!(check(&common_flags), Ok(Vec::new()));
         let note = "--prune-history has no effect: the chain is on disk, with all of its history";
         assert_eq!(check(&["--prune-history", "--no-mining"]), Ok(vec![note.to_owned()]));
         for flag in ["--threads", "--jobs", "-j"] {

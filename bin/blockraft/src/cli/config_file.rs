@@ -1,5 +1,5 @@
-//! The file of `node --config`: TOML whose keys are the flags' names. It is read as the flags that
-//! it names, so that a key takes what its flag takes.
+//! The file of `node --config`: TOML whose keys are the flags' names. Its keys are converted to
+//! flags and parsed by clap, so that each accepts the same values as its flag.
 
 use super::NodeArgs;
 use anyhow::{Context, bail, ensure};
@@ -8,24 +8,24 @@ use clap::{ArgAction, Args, Command, FromArgMatches, builder::Resettable};
 use std::{fs, path::Path};
 use toml::{Table, Value};
 
-/// Returns the arguments with the keys of their configuration file beneath them, if they name one.
+/// Merges the arguments with the file of `--config`, if any. The arguments take precedence.
 pub(crate) fn merged(args: NodeArgs) -> anyhow::Result<NodeArgs> {
     let file = args.config.as_deref().map(read).transpose()?;
     Ok(args.over(file.unwrap_or_default()))
 }
 
 fn read(path: &Path) -> anyhow::Result<NodeArgs> {
-    let read = || parse(&decode_text(&fs::read(path)?)?);
-    read().with_context(|| format!("cannot load config file {}", path.display()))
+    let load = || parse(&decode_text(&fs::read(path)?)?);
+    load().with_context(|| format!("cannot load config file {}", path.display()))
 }
 
 fn parse(text: &str) -> anyhow::Result<NodeArgs> {
     let command = NodeArgs::augment_args(Command::new("node").no_binary_name(true));
-    // Variables count more than the file, and are read with the flags.
+    // Environment variables override the file, and were already read with the flags.
     let command = command.mut_args(|arg| arg.env(Resettable::Reset));
     let mut flags = Vec::new();
     let table = text.parse::<Table>().map_err(|error| {
-        // The parser's own message quotes the line, which may hold a key.
+        // The parser's own message quotes the line, which may contain a secret.
         let before = text.get(..error.span().map_or(0, |span| span.start)).unwrap_or_default();
         anyhow::anyhow!(
             "line {} is not valid TOML: {}",
@@ -42,8 +42,8 @@ fn parse(text: &str) -> anyhow::Result<NodeArgs> {
     Ok(NodeArgs::from_arg_matches(&matches)?)
 }
 
-/// `rpc.txfeecap = 5` is a table within a table, `rpc-txfeecap = 5` is not: both are
-/// `--rpc.txfeecap=5`.
+/// Converts the keys of a table and its nested tables to flags. Both the nested `rpc.txfeecap = 5`
+/// and the flat `rpc-txfeecap = 5` become `--rpc.txfeecap=5`.
 fn add_table(
     command: &Command,
     path: &str,
@@ -62,8 +62,8 @@ fn add_table(
 
 fn flag(command: &Command, key: &str, value: &Value) -> anyhow::Result<Option<String>> {
     let dashed = |name: &str| name.replace('.', "-");
-    let mut named = command.get_arguments().filter_map(|arg| Some((arg, arg.get_long()?)));
-    let found = named.find(|(_, long)| dashed(long) == dashed(key));
+    let mut long_flags = command.get_arguments().filter_map(|arg| Some((arg, arg.get_long()?)));
+    let found = long_flags.find(|(_, long)| dashed(long) == dashed(key));
     let Some((arg, long)) = found.filter(|(_, long)| *long != "config") else {
         bail!("unknown key `{key}`: `blockraft node --help` lists the valid options");
     };
@@ -84,7 +84,7 @@ fn flag(command: &Command, key: &str, value: &Value) -> anyhow::Result<Option<St
     Ok(Some(format!("--{long}={text}")))
 }
 
-/// A value as its flag has it; a member may be a table.
+/// Formats a TOML value as a flag's value. A table describes a cluster member.
 fn text(key: &str, value: &Value) -> anyhow::Result<String> {
     Ok(match value {
         Value::String(text) => text.clone(),
@@ -136,7 +136,7 @@ mod tests {
     fn packaged_config_file_parses_with_all_examples_enabled() {
         let text = include_str!("../../../../etc/package/node.toml");
         assert_eq!(parse(text).unwrap().members.map(|members| members.len()), Some(1));
-        // An example begins with # and no space. Of keys that are there twice, the example counts.
+        // An example begins with # and no space. It replaces an active line with the same key.
         let examples: Vec<&str> = text
             .lines()
             .filter_map(|line| line.strip_prefix('#'))

@@ -79,7 +79,7 @@ pub(crate) struct DbRepairArgs {
 }
 
 fn parse_peer(text: &str) -> Result<SnapshotPeer, String> {
-    let wrong = || format!("`{text}` is not of the form id=raft-host:port");
-    let (id, address) = text.split_once('=').ok_or_else(wrong)?;
-    Ok(SnapshotPeer { id: id.parse().map_err(|_| wrong())?, address: address.to_owned() })
+    let format_error = || format!("`{text}` is not of the form id=raft-host:port");
+    let (id, address) = text.split_once('=').ok_or_else(format_error)?;
+    Ok(SnapshotPeer { id: id.parse().map_err(|_| format_error())?, address: address.to_owned() })
 }

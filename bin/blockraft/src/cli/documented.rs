@@ -4,7 +4,8 @@ use super::Cli;
 use clap::{CommandFactory, error::ErrorKind};
 use std::{fs, path::Path};
 
-/// The `blockraft` commands in a page's code blocks, without what the shell would take.
+/// Returns the `blockraft` commands in a page's code blocks, without shell syntax such as pipes and
+/// redirections.
 fn commands(page: &str) -> Vec<Vec<String>> {
     let code: String = page.split("```").skip(1).step_by(2).collect();
     let code = code.replace("\\\n", " ");
@@ -42,11 +43,11 @@ fn every_command_of_the_manual_parses() {
     let operate = fs::read_dir(root.join("docs/operate")).unwrap().map(|page| page.unwrap().path());
     let pages = operate.chain(["README.md", "docs/tutorial.md"].map(|page| root.join(page)));
     let mut count = 0;
-    let mut wrong = Vec::new();
+    let mut failures = Vec::new();
     for page in pages.filter(|page| page.extension().is_some_and(|end| end == "md")) {
         for words in commands(&fs::read_to_string(&page).unwrap()) {
             count += 1;
-            // A word in capitals stands for the reader's value.
+            // A word in capitals is a placeholder.
             let is_placeholder = |word: &String| word.chars().all(|c| c.is_ascii_uppercase());
             let filled =
                 words.iter().map(|word| if is_placeholder(word) { "1" } else { word.as_str() });
@@ -58,11 +59,11 @@ fn every_command_of_the_manual_parses() {
                         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion
                     ) => {}
                 Err(error) => {
-                    wrong.push(format!("{}: {}\n{error}", page.display(), words.join(" ")))
+                    failures.push(format!("{}: {}\n{error}", page.display(), words.join(" ")))
                 }
             }
         }
     }
     assert!(count > 30, "only {count} commands were found");
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
 }

@@ -7,7 +7,8 @@ use blockraft_upstream::EndpointUrl;
 use clap::Args;
 use std::{fmt, net::SocketAddr, time::Duration};
 
-/// Separates the values of one variable, because URLs and headers may hold commas.
+/// The separator of multiple values in an environment variable. It is a newline because URLs and
+/// headers may contain commas.
 const SEPARATOR: char = '\n';
 
 /// The upstream of a following node.
@@ -34,13 +35,14 @@ pub(crate) struct FollowArgs {
 }
 
 impl FollowArgs {
-    /// Returns whether a URL is given.
+    /// Returns whether `--follow` is given.
     pub(crate) fn is_on(&self) -> bool {
         !self.follow.is_empty()
     }
 
-    /// Returns the node's options. `own` is its RPC address.
-    pub(crate) fn options(&self, own: SocketAddr) -> anyhow::Result<FollowOptions> {
+    /// Returns the options for following another chain. Fails if a URL leads to `local_addr`, this
+    /// node's RPC address.
+    pub(crate) fn options(&self, local_addr: SocketAddr) -> anyhow::Result<FollowOptions> {
         ensure!(
             self.is_on() || (self.rpc_forwarder.is_none() && self.follow_header.is_empty()),
             "--rpc.forwarder and --follow-header need --follow"
@@ -49,14 +51,14 @@ impl FollowArgs {
             self.follow.iter().map(|url| url.parse()).collect::<Result<_, _>>()?;
         let forwarder: Option<EndpointUrl> =
             self.rpc_forwarder.as_deref().map(str::parse).transpose()?;
-        check_not_own(&urls, own)?;
-        check_not_own(forwarder.as_slice(), own)?;
+        check_not_own(&urls, local_addr)?;
+        check_not_own(forwarder.as_slice(), local_addr)?;
         let options = FollowOptions::connect(urls, &self.follow_header, forwarder)?;
         Ok(FollowOptions { lag_max: self.follow_lag.unwrap_or(options.lag_max), ..options })
     }
 
-    /// Returns these arguments as variables for a child process. No file or command line may show
-    /// URLs and headers.
+    /// Returns these arguments as environment variables for a child process. URLs and headers may
+    /// contain API keys, so they must not appear in a file or a command line.
     pub(crate) fn variables(&self) -> Vec<(&'static str, String)> {
         let list =
             |values: &[String]| (!values.is_empty()).then(|| values.join(&SEPARATOR.to_string()));
@@ -69,8 +71,9 @@ impl FollowArgs {
         variables.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
     }
 
-    /// Returns these arguments over those of a file. A file's headers go only to its own URLs,
-    /// because they hold their key.
+    /// Merges these flags with the values of a configuration file. The flags take precedence. The
+    /// file's headers are sent only to the file's URLs, because they contain that provider's API
+    /// key.
     pub(super) fn over(self, file: Self) -> Self {
         let (follow, follow_header) = match (self.is_on(), self.follow_header.is_empty()) {
             (true, _) => (self.follow, self.follow_header),
@@ -86,7 +89,7 @@ impl FollowArgs {
     }
 }
 
-/// URLs and headers may hold keys.
+/// Omits all fields, because URLs and headers may contain API keys.
 impl fmt::Debug for FollowArgs {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("FollowArgs").finish_non_exhaustive()

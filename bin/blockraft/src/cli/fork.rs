@@ -8,7 +8,8 @@ use blockraft_upstream::{EndpointUrl, OriginBlock, Upstream, UpstreamOptions};
 use clap::{Args, builder::BoolishValueParser, value_parser};
 use std::{fmt, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
-/// Separates the values of one variable: URLs and headers may hold commas.
+/// The separator of multiple values in an environment variable. It is a newline because URLs and
+/// headers may contain commas.
 const SEPARATOR: char = '\n';
 
 /// The other chain's endpoints, and how they are asked.
@@ -108,8 +109,8 @@ pub(crate) struct TestKeyArg {
 }
 
 impl TestKeyArg {
-    /// Parses the key. clap's own error would repeat it. An empty variable means no key, because
-    /// Compose passes an unset one so.
+    /// Parses the test key here, because clap's error message would reveal it. An empty environment
+    /// variable means no key, because Docker Compose passes unset variables as empty ones.
     pub(crate) fn parse(&self) -> anyhow::Result<Option<TestKey>> {
         if self.test_key.is_none() && std::env::var_os("BLOCKRAFT_TEST_KEY").is_some() {
             let warning = "BLOCKRAFT_TEST_KEY is empty: the test methods of a development chain are open to every client";
@@ -122,23 +123,24 @@ impl TestKeyArg {
         self.test_key.as_deref().map(str::parse).transpose().map_err(anyhow::Error::msg)
     }
 
-    /// Parses the admin key, without repeating it in an error.
+    /// Parses the admin key, without revealing it in an error.
     pub(crate) fn parse_admin_key(&self) -> anyhow::Result<Option<AdminKey>> {
         self.admin_key.as_deref().map(str::parse).transpose().map_err(anyhow::Error::msg)
     }
 }
 
 impl ForkArgs {
-    /// Returns the upstream, and the block that the flags name. `own` is this node's RPC address.
+    /// Returns the upstream client, and the block to fork from if the flags select one.
+    /// `local_addr` is this node's RPC address.
     pub(crate) fn connect(
         &self,
-        own: Option<SocketAddr>,
+        local_addr: Option<SocketAddr>,
     ) -> anyhow::Result<(Arc<Upstream>, Option<OriginBlock>)> {
         let options = UpstreamOptions {
             trusts_chain_id: self.fork_chain_id.is_some(),
             ..self.upstream.options()
         };
-        let (upstream, suffix) = connect(&self.upstream.fork_url, options, own)?;
+        let (upstream, suffix) = connect(&self.upstream.fork_url, options, local_addr)?;
         let block = match self.fork_block_number {
             Some(number @ ..0) => Some(OriginBlock::BelowHead(number.unsigned_abs())),
             number => number.map(i64::unsigned_abs).or(suffix).map(OriginBlock::Number),
@@ -162,7 +164,7 @@ impl ForkArgs {
         flags.into_iter().filter_map(|(flag, is_given)| is_given.then_some(flag))
     }
 
-    /// Names the block that a saved state lies on, unless the flags name one.
+    /// Selects the forked block of a saved state, unless the flags already select a block.
     pub(crate) fn continue_at(&mut self, number: u64) -> anyhow::Result<()> {
         anyhow::ensure!(
             self.upstream.has_url(),
@@ -176,17 +178,17 @@ impl ForkArgs {
 }
 
 impl UpstreamArgs {
-    /// Returns whether a URL is given.
+    /// Returns whether `--fork-url` is given.
     pub(crate) fn has_url(&self) -> bool {
         !self.fork_url.is_empty()
     }
 
-    /// Returns the upstream, and the block at the end of its first URL.
+    /// Returns the upstream client, and the number in the first URL's `@BLOCK` suffix.
     pub(crate) fn connect(
         &self,
-        own: Option<SocketAddr>,
+        local_addr: Option<SocketAddr>,
     ) -> anyhow::Result<(Arc<Upstream>, Option<u64>)> {
-        connect(&self.fork_url, self.options(), own)
+        connect(&self.fork_url, self.options(), local_addr)
     }
 
     pub(crate) fn options(&self) -> UpstreamOptions {
@@ -198,8 +200,8 @@ impl UpstreamArgs {
         }
     }
 
-    /// Returns these arguments as variables for a child process. No file or command line may show
-    /// URLs and headers.
+    /// Returns these arguments as environment variables for a child process. URLs and headers may
+    /// contain API keys, so they must not appear in a file or a command line.
     pub(crate) fn variables(&self) -> Vec<(&'static str, String)> {
         let list =
             |values: &[String]| (!values.is_empty()).then(|| values.join(&SEPARATOR.to_string()));
@@ -219,8 +221,8 @@ impl UpstreamArgs {
         variables.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
     }
 
-    /// Merges these arguments over those of a configuration file. Headers stay with their URLs,
-    /// because they hold that provider's key.
+    /// Merges these flags with the values of a configuration file. The flags take precedence.
+    /// Headers stay with their URLs, because they contain that provider's API key.
     pub(crate) fn over(self, file: Self) -> Self {
         let (fork_url, fork_header) = if self.has_url() {
             (self.fork_url, self.fork_header)
@@ -238,7 +240,7 @@ impl UpstreamArgs {
 }
 
 impl RetryArgs {
-    /// Returns the default options with these flags.
+    /// Returns the default upstream options, overridden by these flags.
     pub(crate) fn options(&self) -> UpstreamOptions {
         let default = UpstreamOptions::default();
         UpstreamOptions {
@@ -266,21 +268,21 @@ impl RetryArgs {
     }
 }
 
-/// Returns the upstream at these URLs or names, and the block at the end of the first. `own` is
-/// this node's RPC address.
+/// Returns a client for these URLs or foundry.toml aliases, and the number in the first one's
+/// `@BLOCK` suffix. `local_addr` is this node's RPC address.
 pub(crate) fn connect(
     values: &[String],
     options: UpstreamOptions,
-    own: Option<SocketAddr>,
+    local_addr: Option<SocketAddr>,
 ) -> anyhow::Result<(Arc<Upstream>, Option<u64>)> {
     let (urls, block) = urls::parse(values)?;
-    own.map_or(Ok(()), |own| check_not_own(&urls, own))?;
+    local_addr.map_or(Ok(()), |local_addr| check_not_own(&urls, local_addr))?;
     Ok((Arc::new(Upstream::new(urls, options)?), block))
 }
 
 /// Fails if a URL leads to this node itself.
-pub(crate) fn check_not_own(urls: &[EndpointUrl], own: SocketAddr) -> anyhow::Result<()> {
-    match urls.iter().find(|url| url.leads_to(own)) {
+pub(crate) fn check_not_own(urls: &[EndpointUrl], local_addr: SocketAddr) -> anyhow::Result<()> {
+    match urls.iter().find(|url| url.leads_to(local_addr)) {
         Some(url) => anyhow::bail!(
             "{url} is this node's own address: name the other chain, or another --port"
         ),
@@ -288,7 +290,7 @@ pub(crate) fn check_not_own(urls: &[EndpointUrl], own: SocketAddr) -> anyhow::Re
     }
 }
 
-/// URLs and headers may hold keys.
+/// Omits all fields, because URLs and headers may contain API keys.
 impl fmt::Debug for UpstreamArgs {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("UpstreamArgs").finish_non_exhaustive()

@@ -4,7 +4,8 @@ use clap::{Arg, Command};
 use ratatui::crossterm::terminal;
 use std::io::IsTerminal;
 
-/// Examples, without the program's name. Each is shown in the help of the command that it calls.
+/// Example command lines, without the program's name. Each is shown in the help of the command that
+/// it calls.
 const EXAMPLES: &[&str] = &[
     "dev",
     "dev --datadir chain --chain-id 31337 -b 1",
@@ -38,7 +39,8 @@ const EXAMPLES: &[&str] = &[
     "health --rpc-url localhost:8545",
 ];
 
-/// The groups of commands. One that is not listed is shown in the last group.
+/// The headings under which `--help` lists the commands. A command that is missing here is shown in
+/// the last group.
 const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
     ("Develop", &["dev", "devnet", "anvil", "forward", "load"]),
     ("Inspect", &["status", "top", "tx", "health"]),

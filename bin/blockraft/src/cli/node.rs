@@ -245,7 +245,8 @@ impl NodeArgs {
         ports::supported(self.rpc_addr.unwrap_or_else(|| (host, 8545).into()))
     }
 
-    /// The node's rules for transactions beyond the chain's.
+    /// Returns the rules that this node applies to submitted transactions, in addition to the
+    /// chain's rules.
     pub(crate) fn submission(&self) -> anyhow::Result<SubmissionRules> {
         let mut rules = SubmissionRules::default();
         if let Some(ether) = &self.rpc_txfeecap {

@@ -71,7 +71,7 @@ pub(crate) struct SettingsSetArgs {
 }
 
 impl SettingsSetArgs {
-    /// The requested change.
+    /// Returns the settings change that these flags request.
     pub(crate) fn change(&self) -> anyhow::Result<SettingsChange> {
         let [senders, deployers] = self.allowlists.changes()?;
         Ok(SettingsChange {
@@ -94,7 +94,8 @@ impl SettingsSetArgs {
     }
 }
 
-/// Parses the name of a fork that a chain can be upgraded to. The leader sets the time.
+/// Parses the name of a hardfork that a chain can be upgraded to. The leader sets the activation
+/// time.
 fn parse_hardfork(text: &str) -> Result<HardforkUpgrade, String> {
     let name_of = |key: &'static str| key.trim_end_matches("Time").trim_end_matches("Block");
     let is_named = |key: &&'static str| name_of(key).eq_ignore_ascii_case(text);
@@ -105,44 +106,49 @@ fn parse_hardfork(text: &str) -> Result<HardforkUpgrade, String> {
     Ok(HardforkUpgrade { key: key.to_owned(), time: 0 })
 }
 
-/// A fork by its name or by its key of a genesis file, and its time or height.
+/// Parses `FORK=WHEN` into the hardfork's genesis key and its activation time or block number,
+/// which is `None` for `never`. `FORK` is the hardfork's name or its genesis key.
 pub(super) fn parse_fork(text: &str) -> Result<(String, Option<u64>), String> {
     let (name, when) =
         text.split_once('=').ok_or("expected FORK=WHEN, such as osaka=1767225600")?;
     let is_named = |key: &&str| {
-        let fork = key.strip_suffix("Time").or_else(|| key.strip_suffix("Block"));
-        key.eq_ignore_ascii_case(name) || fork.is_some_and(|fork| fork.eq_ignore_ascii_case(name))
+        let hardfork = key.strip_suffix("Time").or_else(|| key.strip_suffix("Block"));
+        key.eq_ignore_ascii_case(name)
+            || hardfork.is_some_and(|hardfork| hardfork.eq_ignore_ascii_case(name))
     };
     let key = fork_keys().find(is_named).ok_or_else(|| {
         let known: Vec<_> = fork_keys().collect();
         format!("unknown fork `{name}`: expected one of {}", known.join(", "))
     })?;
-    let at = match when {
+    let activation = match when {
         "never" => None,
         number => Some(number.parse().map_err(|_| {
             let unit = if key.ends_with("Time") { "seconds since 1970" } else { "a block number" };
             format!("`{number}` is neither {unit} nor `never`")
         })?),
     };
-    if let Some(time) = at.filter(|time| key.ends_with("Time") && *time > TIMESTAMP_SECONDS_MAX) {
+    if let Some(time) =
+        activation.filter(|time| key.ends_with("Time") && *time > TIMESTAMP_SECONDS_MAX)
+    {
         return Err(format!(
             "{time} looks like milliseconds: give seconds since 1970, such as {}",
             time / 1000
         ));
     }
-    Ok((key.to_owned(), at))
+    Ok((key.to_owned(), activation))
 }
 
-/// A fork's name, and its blobs.
+/// Parses `FORK=TARGET/MAX/FRACTION` into a hardfork's name and its blob limits.
 fn parse_blobs(text: &str) -> Result<(String, BlobLimits), String> {
-    let wrong = || "expected FORK=TARGET/MAX/FRACTION, such as bpo1=10/15/8346193".to_owned();
-    let (fork, numbers) = text.split_once('=').ok_or_else(wrong)?;
+    let format_error =
+        || "expected FORK=TARGET/MAX/FRACTION, such as bpo1=10/15/8346193".to_owned();
+    let (hardfork, numbers) = text.split_once('=').ok_or_else(format_error)?;
     let numbers: Result<Vec<u64>, _> = numbers.split('/').map(str::parse).collect();
     match numbers.as_deref() {
         Ok(&[target, max, base_fee_update_fraction]) => {
-            Ok((fork.to_lowercase(), BlobLimits { target, max, base_fee_update_fraction }))
+            Ok((hardfork.to_lowercase(), BlobLimits { target, max, base_fee_update_fraction }))
         }
-        _ => Err(wrong()),
+        _ => Err(format_error()),
     }
 }
 
@@ -161,7 +167,7 @@ mod tests {
 
     #[test]
     fn hardfork_argument_parses_as_name_and_activation_point() {
-        let osaka = |at| Ok(("osakaTime".to_owned(), at));
+        let osaka = |activation| Ok(("osakaTime".to_owned(), activation));
         assert_eq!(parse_fork("osaka=5"), osaka(Some(5)));
         assert_eq!(parse_fork("OsakaTime=never"), osaka(None));
         assert_eq!(parse_fork("berlin=7"), Ok(("berlinBlock".to_owned(), Some(7))));

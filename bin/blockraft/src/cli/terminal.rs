@@ -1,4 +1,4 @@
-//! Arguments of what helps people at a terminal.
+//! Arguments of the commands for interactive use: `top`, `completions` and `man`.
 
 use clap::Args;
 use clap_complete::Shell;

@@ -65,7 +65,7 @@ pub(crate) struct LoadArgs {
     pub(crate) cacert: Option<PathBuf>,
 }
 
-/// Returns the parser of a load's transactions a second.
+/// Returns the parser of the load generator's rate, in transactions per second.
 pub(super) fn rate_parser() -> RangedI64ValueParser<u32> {
     clap::value_parser!(u32).range(1..=10_000)
 }

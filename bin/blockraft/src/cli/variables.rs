@@ -1,4 +1,5 @@
-//! Variables that are not meant for this program.
+//! Filters out `BLOCKRAFT_*` environment variables that container tools set, and that are not
+//! settings.
 
 use clap::{Command, builder::Resettable};
 

@@ -27,8 +27,8 @@ use std::{
 
 const CA_CERT: &str = "ca.pem";
 const CA_KEY: &str = "ca.key";
-/// The authority's certificate until its key is on disk. It proves that a lone key is the leftover
-/// of an interrupted `cluster ca`.
+/// File name of the authority's certificate until its key is on disk. The staged file proves that a
+/// key without a certificate was left by an interrupted `cluster ca`.
 const CA_CERT_STAGED: &str = "ca.pem.staged";
 const DAY: Duration = Duration::from_secs(86_400);
 /// The tolerated difference between the clocks of machines.
@@ -36,7 +36,7 @@ const CLOCK_SLACK: Duration = Duration::from_secs(3_600);
 /// Validity in days of authorities and certificates that are created automatically.
 pub(crate) const DAYS_LONG: u32 = 3650;
 
-/// A member's files.
+/// Paths of a member's TLS files: the authority's certificate, and its own certificate and key.
 pub(crate) struct MemberFiles {
     pub(crate) ca: PathBuf,
     pub(crate) cert: PathBuf,
@@ -72,7 +72,7 @@ fn run_ca(args: &CaArgs, format: OutputFormat) -> anyhow::Result<()> {
 
 fn run_cert(args: &CertArgs, format: OutputFormat) -> anyhow::Result<()> {
     let CertArgs { dir, node_id, missing, days } = args;
-    let made = if *missing {
+    let issued = if *missing {
         make_missing(dir, node_id, *days)?
     } else {
         make_certificates(dir, node_id, *days)?
@@ -83,11 +83,11 @@ fn run_cert(args: &CertArgs, format: OutputFormat) -> anyhow::Result<()> {
                 let MemberFiles { ca, cert, key } = files;
                 serde_json::json!({ "nodeId": id, "ca": ca, "cert": cert, "key": key })
             };
-            output::print_json(&node_id.iter().zip(&made).map(file).collect::<Vec<_>>());
+            output::print_json(&node_id.iter().zip(&issued).map(file).collect::<Vec<_>>());
         }
         OutputFormat::Text => {
             let mut text = String::new();
-            for MemberFiles { cert, key, .. } in &made {
+            for MemberFiles { cert, key, .. } in &issued {
                 text += &format!("{} {}\n", cert.display(), key.display());
             }
             output::print(&format!(
@@ -100,7 +100,8 @@ fn run_cert(args: &CertArgs, format: OutputFormat) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The certificates of members; those that are missing are made, and so is the authority.
+/// Returns the TLS files of the given members, after creating any missing certificate and, if
+/// needed, the certificate authority.
 pub(crate) fn make_missing(
     dir: &Path,
     ids: &[NodeId],
@@ -117,7 +118,7 @@ pub(crate) fn make_missing(
 
 fn make_authority(dir: &Path, cluster_name: &str, days: u32) -> anyhow::Result<()> {
     let [cert_path, key_path, staged] = [CA_CERT, CA_KEY, CA_CERT_STAGED].map(|it| dir.join(it));
-    let leftover = interrupted_authority_key(dir);
+    let staged_key = interrupted_authority_key(dir);
     let exists = |path: &Path| {
         format!(
             "{} already exists, and members would reject certificates from a new authority: use \
@@ -126,9 +127,9 @@ fn make_authority(dir: &Path, cluster_name: &str, days: u32) -> anyhow::Result<(
         )
     };
     ensure!(!cert_path.exists(), exists(&cert_path));
-    ensure!(!key_path.exists() || leftover.is_some(), exists(&key_path));
+    ensure!(!key_path.exists() || staged_key.is_some(), exists(&key_path));
     create_dirs(dir).with_context(|| format!("cannot create {}", dir.display()))?;
-    let key = leftover.map_or_else(KeyPair::generate, Ok)?;
+    let key = staged_key.map_or_else(KeyPair::generate, Ok)?;
     let mut params = params(cluster_name, &format!("{cluster_name} authority"), days, vec![])?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
@@ -165,7 +166,7 @@ fn make_certificates(dir: &Path, ids: &[NodeId], days: u32) -> anyhow::Result<Ve
     })?;
     let issuer = Issuer::from_ca_cert_pem(&ca, ca_key).context(CA_CERT)?;
     let cluster_name = check_authority(&ca).context(CA_CERT)?;
-    let mut made = Vec::new();
+    let mut issued = Vec::new();
     for id in ids {
         ensure!(*id > 0, "the node id must be at least 1");
         let name = format!("node-{id}");
@@ -182,9 +183,9 @@ fn make_certificates(dir: &Path, ids: &[NodeId], days: u32) -> anyhow::Result<Ve
         let cert_file = draft(&files.cert, &cert.pem(), 0o644)?;
         key_file.publish()?;
         cert_file.publish()?;
-        made.push(files);
+        issued.push(files);
     }
-    Ok(made)
+    Ok(issued)
 }
 
 fn member_files(dir: &Path, id: NodeId) -> MemberFiles {
@@ -195,7 +196,7 @@ fn member_files(dir: &Path, id: NodeId) -> MemberFiles {
     }
 }
 
-/// A certificate names cluster and member.
+/// Returns the parameters of a certificate whose subject names the cluster and the holder.
 #[expect(clippy::disallowed_methods, reason = "a certificate holds from now on")]
 fn params(
     cluster_name: &str,
@@ -217,10 +218,10 @@ fn params(
 fn check_authority(ca: &str) -> anyhow::Result<String> {
     let (_, pem) = x509_parser::pem::parse_x509_pem(ca.as_bytes())?;
     let cert = pem.parse_x509()?;
-    let end = cert.validity().not_after;
+    let expiry = cert.validity().not_after;
     ensure!(
         cert.validity().time_to_expiration().is_some(),
-        "the certificate authority is not valid now (expiry date: {end}), so members would reject its \
+        "the certificate authority is not valid now (expiry date: {expiry}), so members would reject its \
          certificates: see docs/operate/certificates.md to replace it"
     );
     let name = cert.subject().iter_organization().next().and_then(|name| name.as_str().ok());

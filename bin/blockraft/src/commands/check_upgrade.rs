@@ -16,11 +16,11 @@ use std::{
     process::ExitCode,
 };
 
-/// The state that a member has reported.
+/// A member's reported readiness and its view of the voters.
 #[derive(Debug)]
 struct MemberState {
     is_ready: bool,
-    /// The voters that it knows; `None` if it does not report them.
+    /// The voters that the member knows, or `None` if it does not report them.
     voters: Option<BTreeSet<NodeId>>,
 }
 
@@ -40,7 +40,7 @@ pub(crate) fn run(args: &CheckUpgradeArgs, format: OutputFormat) -> anyhow::Resu
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns `None` if the member does not respond.
+/// Queries a member's readiness and voters. Returns `None` if the member does not respond.
 async fn probe(mut node: Endpoint) -> Option<MemberState> {
     let readiness = node.readiness().await.ok()??;
     let voters = match readiness.voters {
@@ -51,7 +51,8 @@ async fn probe(mut node: Endpoint) -> Option<MemberState> {
     Some(MemberState { is_ready: readiness.ready, voters })
 }
 
-/// Returns why the upgrade is safe. `members` has every member that will run afterwards.
+/// Returns the reason why the upgrade is safe, or fails if it is not. `members` has every member
+/// that will run afterwards.
 fn decide(members: &BTreeMap<NodeId, Option<MemberState>>) -> anyhow::Result<String> {
     // A member that is not ready may know an outdated membership.
     let reports = members.values().flatten();

@@ -1,5 +1,5 @@
-//! `blockraft db stats|check|scrub|repair|compact`: state and blocks on disk, while no node runs
-//! over it.
+//! `blockraft db stats|check|scrub|repair|compact`: inspects and maintains the state and blocks in
+//! a stopped node's data directory.
 
 use crate::{
     cli::{DbArgs, DbCommand, DbRepairArgs},
@@ -21,12 +21,12 @@ use std::{
     sync::atomic::{AtomicUsize, Ordering},
 };
 
-/// Damage was found (and, by `repair`, not healed).
+/// Exit code if damage was found or, for `repair`, remains afterwards.
 const EXIT_DAMAGED: u8 = 1;
 /// Exit code for an inconclusive check: a node has locked the directory, or its contents cannot be
 /// opened.
 const EXIT_UNKNOWN: u8 = 2;
-/// Partitions between two reports of progress.
+/// Number of state partitions scrubbed between two progress lines.
 const PROGRESS_PARTITIONS: usize = 32;
 
 /// Runs a `db` subcommand. Errors are printed here, because they have their own exit code.
@@ -67,12 +67,13 @@ fn with_advice(error: StorageError) -> anyhow::Error {
 }
 
 fn compact(args: &DbArgs, format: OutputFormat) -> anyhow::Result<bool> {
-    let done = blockraft_storage::compact(&args.datadir, output::progress).map_err(with_advice)?;
+    let compaction =
+        blockraft_storage::compact(&args.datadir, output::progress).map_err(with_advice)?;
     match format {
-        OutputFormat::Json => output::print_json(&serde_json::to_value(done)?),
+        OutputFormat::Json => output::print_json(&serde_json::to_value(compaction)?),
         OutputFormat::Text => output::print(&format!(
             "compacted the chain and state from {} bytes to {} bytes",
-            done.bytes_before, done.bytes_after
+            compaction.bytes_before, compaction.bytes_after
         )),
     }
     Ok(true)
@@ -107,18 +108,18 @@ fn sizes_table(block: u64, sizes: &[EnvironmentSize], snapshots: usize) -> Strin
     };
     line(format!("{:<10} {:<16} {:>14} {:>14}", "environ.", "table", "records", "bytes"));
     for size in sizes {
-        let mut place = String::new();
+        let mut note = String::new();
         if let Some(block) = size.block {
-            place = format!("at block {block}");
+            note = format!("at block {block}");
         }
         if let Some(oldest) = size.oldest_state {
-            let _ = write!(place, ", states from {oldest}");
+            let _ = write!(note, ", states from {oldest}");
         }
         if let Some(problem) = &size.problem {
-            place = format!("cannot be read: {problem}");
+            note = format!("cannot be read: {problem}");
         }
         line(format!(
-            "{:<10} {:<16} {:>14} {:>14}  {place}",
+            "{:<10} {:<16} {:>14} {:>14}  {note}",
             size.name, "(file)", "", size.file_bytes
         ));
         for table in &size.tables {
@@ -162,17 +163,17 @@ fn scrub(args: &DbArgs, format: OutputFormat) -> anyhow::Result<bool> {
 
 fn scrub_blocks(maintenance: &Maintenance) -> anyhow::Result<Vec<Damage>> {
     let blocks = maintenance.head().number + 1;
-    let told = Cell::new(0);
-    Ok(maintenance.scrub_blocks(|done| {
-        let tenth = 10 * done / blocks;
-        if told.replace(tenth) < tenth {
-            output::progress(&format!("{done} of {blocks} blocks"));
+    let last_reported = Cell::new(0);
+    Ok(maintenance.scrub_blocks(|scrubbed_count| {
+        let tenth = 10 * scrubbed_count / blocks;
+        if last_reported.replace(tenth) < tenth {
+            output::progress(&format!("{scrubbed_count} of {blocks} blocks"));
         }
     })?)
 }
 
-/// Heals blocks and their index. Returns the directory, the damage found, and the damage that is
-/// left.
+/// Repairs stored blocks and their index. Returns the open data directory, the damage found, and
+/// the damage that remains.
 fn repair_blocks(args: &DbRepairArgs) -> anyhow::Result<(Maintenance, Vec<Damage>, Vec<Damage>)> {
     let maintenance = open(&args.db)?;
     let found = scrub_blocks(&maintenance)?;
@@ -180,25 +181,25 @@ fn repair_blocks(args: &DbRepairArgs) -> anyhow::Result<(Maintenance, Vec<Damage
         return Ok((maintenance, found, Vec::new()));
     }
     found.iter().for_each(|damage| output::progress(&damage.to_string()));
-    let (maintenance, healed) = match &args.from {
+    let (maintenance, repaired_count) = match &args.from {
         Some(backup) => {
-            let healed = maintenance.repair_blocks_from(backup)?;
-            (maintenance, healed)
+            let repaired_count = maintenance.repair_blocks_from(backup)?;
+            (maintenance, repaired_count)
         }
         None => {
             let peer = args.peer.as_ref().map(|peer| anyhow::Ok((peer, args.raft_tls.security()?)));
             runtime()?.block_on(offline::repair_blocks(maintenance, peer.transpose()?))?
         }
     };
-    let left = scrub_blocks(&maintenance)?;
-    output::progress(&format!("{healed} blocks were replaced"));
-    if !left.is_empty() && args.peer.is_none() && args.from.is_none() {
+    let remaining = scrub_blocks(&maintenance)?;
+    output::progress(&format!("{repaired_count} blocks were replaced"));
+    if !remaining.is_empty() && args.peer.is_none() && args.from.is_none() {
         output::progress(
             "repairing damaged blocks requires an intact copy: specify a member with --peer or a backup with \
              --from, or start this member so that it fetches them",
         );
     }
-    Ok((maintenance, found, left))
+    Ok((maintenance, found, remaining))
 }
 
 fn scrub_and_locate(maintenance: &mut Maintenance) -> anyhow::Result<ScrubReport> {
@@ -211,7 +212,7 @@ fn scrub_and_locate(maintenance: &mut Maintenance) -> anyhow::Result<ScrubReport
 }
 
 fn repair(args: &DbRepairArgs, format: OutputFormat) -> anyhow::Result<bool> {
-    let (mut maintenance, mut found, mut left) = repair_blocks(args)?;
+    let (mut maintenance, mut found, mut remaining) = repair_blocks(args)?;
     let report = scrub_and_locate(&mut maintenance)?;
     for damage in &report.damage {
         output::progress(&damage.to_string());
@@ -220,7 +221,8 @@ fn repair(args: &DbRepairArgs, format: OutputFormat) -> anyhow::Result<bool> {
         Some(peer) => offline::repair_from_peer(
             &mut maintenance,
             &report,
-            (peer, args.raft_tls.security()?),
+            peer,
+            args.raft_tls.security()?,
             runtime()?.handle(),
             &mut copy_progress("pulled"),
             progress(),
@@ -229,15 +231,20 @@ fn repair(args: &DbRepairArgs, format: OutputFormat) -> anyhow::Result<bool> {
             match offline::repair(&mut maintenance, &report, args.from.as_deref(), progress()) {
                 Err(error) if args.from.is_none() => {
                     output::progress(&format!("{error}\nre-executing the stored blocks instead"));
-                    let mut replayed = copy_progress("executed");
-                    offline::repair_by_replay(&mut maintenance, &report, &mut replayed, progress())?
+                    let mut rebuild_progress = copy_progress("executed");
+                    offline::repair_by_replay(
+                        &mut maintenance,
+                        &report,
+                        &mut rebuild_progress,
+                        progress(),
+                    )?
                 }
                 repaired => repaired?,
             }
         }
     };
-    left.retain(|damage| !repaired.report.damage.contains(damage));
-    repaired.report.damage.extend(left);
+    remaining.retain(|damage| !repaired.report.damage.contains(damage));
+    repaired.report.damage.extend(remaining);
     found.retain(|damage| !report.damage.contains(damage));
     found.extend(report.damage);
     match format {
@@ -302,10 +309,10 @@ fn damage_lines(damage: &[Damage]) -> String {
 
 /// Returns a callback that prints the progress of a scrub to standard error.
 fn progress() -> impl Fn(Progress) + Sync {
-    let told = AtomicUsize::new(0);
+    let last_reported = AtomicUsize::new(0);
     move |progress: Progress| {
         let step = progress.partitions / PROGRESS_PARTITIONS;
-        if told.fetch_max(step, Ordering::Relaxed) < step {
+        if last_reported.fetch_max(step, Ordering::Relaxed) < step {
             output::progress(&format!(
                 "{} of 256 partitions, {} accounts, {} slots",
                 progress.partitions, progress.accounts, progress.slots

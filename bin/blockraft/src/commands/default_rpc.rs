@@ -1,4 +1,5 @@
-//! Finds a devnet whose first node is down, for the commands that query a node without `--rpc`.
+//! Redirects commands that are run without `--rpc` to a devnet's cluster address when its first
+//! node is down.
 
 use crate::{
     cli::{CLUSTER_PORT_DEFAULT, Command},
@@ -15,7 +16,8 @@ use std::{
 const RPC_PORT_DEFAULT: u16 = 8545;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Replaces the default of `--rpc` by the cluster address if its port refuses, and says so.
+/// Replaces the default of `--rpc` with the cluster address if the default port refuses
+/// connections, and prints a notice.
 pub(crate) fn fall_back_to_cluster_address(command: &mut Command, matches: &ArgMatches) {
     if let Some(url) = replaceable_url(command, matches)
         && needs_fallback(RPC_PORT_DEFAULT, CLUSTER_PORT_DEFAULT)
@@ -27,7 +29,7 @@ pub(crate) fn fall_back_to_cluster_address(command: &mut Command, matches: &ArgM
     }
 }
 
-/// Returns the command's `--rpc`, if that is the default and any member would do instead.
+/// Returns the command's `--rpc`, if it has its default value and any member can serve the command.
 fn replaceable_url<'a>(command: &'a mut Command, matches: &ArgMatches) -> Option<&'a mut String> {
     let url = match command {
         Command::Tx(args) => &mut args.rpc,

@@ -21,10 +21,10 @@ use tokio::sync::mpsc;
 
 /// How long a member waits for its devnet, which may be suspended, before it starts without it.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(5);
-/// Lines that wait for the devnet's terminal; more are dropped.
+/// Maximum number of activity lines queued for the devnet's terminal. Further lines are dropped.
 const ACTIVITY_QUEUE_LEN_MAX: usize = 1_024;
 
-/// A member's connection to its devnet. The devnet takes its end as the member's exit.
+/// A member's connection to its devnet. When it closes, the devnet treats the member as exited.
 #[derive(Default)]
 pub(super) struct DevnetConnection {
     _stream: Option<UnixStream>,
@@ -32,7 +32,8 @@ pub(super) struct DevnetConnection {
     pub(super) activity: Option<mpsc::Sender<ActivityLine>>,
 }
 
-/// Applies the devnet's accounts and guard to `args`, if they describe a member of a devnet.
+/// Attaches to the running devnet if `args` describe one of its members, and applies the devnet's
+/// accounts and test key requirement to `args`.
 pub(super) fn join(args: &mut NodeArgs) -> anyhow::Result<DevnetConnection> {
     unlock_accounts(args)?;
     let Some((root, id)) = args.datadir.as_deref().and_then(devnet_of) else {
@@ -72,7 +73,8 @@ pub(crate) fn restart_command(root: &Path, id: NodeId) -> String {
     format!("blockraft devnet restart {id} --datadir {}", output::shell_word(root))
 }
 
-/// Fails with a remedy if `config` is the `node.toml` of a devnet's emptied member.
+/// Fails with a remedy if `config` is the missing `node.toml` of a running devnet's member, as
+/// after its directory was emptied.
 pub(super) fn check_config_exists(config: &Path) -> anyhow::Result<()> {
     if !config.exists()
         && let Some((root, id)) = config.parent().and_then(devnet_of)

@@ -21,19 +21,21 @@ pub(crate) const SOCKET_NAME: &str = "devnet.sock";
 /// A request to a running devnet. The response is a `Result` whose error is a message.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum DevnetRequest {
-    /// The caller is about to become this member. The response is a [`MemberCommandLine`].
+    /// Announces that the calling process is about to restart the given member. The response is a
+    /// [`MemberCommandLine`].
     Restart(NodeId),
-    /// The caller is this member. The response is an [`Attachment`].
+    /// Registers the calling process as the given running member. The response is an
+    /// [`Attachment`].
     Attach(NodeId),
 }
 
-/// Everything that a devnet starts a member with.
+/// The working directory, arguments and environment with which a devnet starts a member.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct MemberCommandLine {
-    /// The base of relative paths; `None` keeps the current directory.
+    /// The member's working directory; `None` keeps the current one.
     pub(crate) working_directory: Option<OsString>,
     pub(crate) arguments: Vec<OsString>,
-    /// The whole environment, which holds keys and the URLs of upstreams.
+    /// All environment variables of the member. They include keys and upstream URLs.
     pub(crate) variables: Vec<(OsString, OsString)>,
 }
 
@@ -106,7 +108,7 @@ pub(crate) fn check_user(stream: &UnixStream) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Encodes a message as one line.
+/// Encodes a message as one newline-terminated line of JSON.
 pub(crate) fn json_line(message: &impl Serialize) -> Vec<u8> {
     let mut line = serde_json::to_vec(message).expect("messages are plain data");
     line.push(b'\n');

@@ -1,4 +1,4 @@
-//! The Engine API's settings, and the secret that node and consensus client share.
+//! The Engine API's settings, and the JWT secret that the node shares with its consensus client.
 
 use crate::{
     cli::AuthRpcArgs,
@@ -15,12 +15,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The port of the specification.
+/// The Engine API's default port, as given by its specification.
 const PORT: u16 = 8551;
-/// The secret's name in a data directory.
+/// File name of the JWT secret in a data directory.
 const SECRET_FILE: &str = "jwtsecret";
 
-/// The Engine API's configuration; `None` if no flag asks for it.
+/// Returns the Engine API's configuration, or `None` if no flag enables it. Generates the JWT
+/// secret if it is missing.
 pub(crate) fn config(
     args: &AuthRpcArgs,
     datadir: &Path,
@@ -49,13 +50,13 @@ pub(crate) fn address(args: &AuthRpcArgs) -> SocketAddr {
     SocketAddr::new(args.addr.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)), args.port.unwrap_or(PORT))
 }
 
-/// Returns the file of the secret.
+/// Returns the path of the JWT secret file.
 pub(crate) fn secret_file(args: &AuthRpcArgs, datadir: &Path) -> PathBuf {
     args.jwtsecret.clone().unwrap_or_else(|| datadir.join(SECRET_FILE))
 }
 
-/// The settings that the nodes of a devnet in `root` have in common: one secret, which exists from
-/// now on.
+/// Returns the Engine API arguments that all nodes of the devnet in `root` share. They name one JWT
+/// secret, which is generated if it is missing.
 pub(crate) fn shared(args: &AuthRpcArgs, root: &Path) -> anyhow::Result<AuthRpcArgs> {
     let Some(config) = config(args, root)? else { return Ok(AuthRpcArgs::default()) };
     Ok(AuthRpcArgs {
@@ -65,7 +66,7 @@ pub(crate) fn shared(args: &AuthRpcArgs, root: &Path) -> anyhow::Result<AuthRpcA
     })
 }
 
-/// The settings of the devnet's node at `offset`.
+/// Returns the Engine API arguments of one devnet node, whose port is the shared one plus `offset`.
 pub(crate) fn of_node(shared: &AuthRpcArgs, offset: u16) -> anyhow::Result<AuthRpcArgs> {
     let port = shared.port.map(|port| {
         port.checked_add(offset).context(
@@ -75,7 +76,7 @@ pub(crate) fn of_node(shared: &AuthRpcArgs, offset: u16) -> anyhow::Result<AuthR
     Ok(AuthRpcArgs { port: port.transpose()?, ..shared.clone() })
 }
 
-/// Reads the secret, or makes one where there is none.
+/// Reads the JWT secret, or generates it if the file does not exist.
 fn secret(path: &Path) -> anyhow::Result<JwtSecret> {
     match text_file::read(path) {
         Ok(text) => JwtSecret::from_hex(&text).with_context(|| path.display().to_string()),
@@ -107,26 +108,26 @@ mod tests {
         let datadir = tempfile::tempdir().unwrap();
         assert!(config(&AuthRpcArgs::default(), datadir.path()).unwrap().is_none());
         let args = AuthRpcArgs { port: Some(8552), ..AuthRpcArgs::default() };
-        let made = config(&args, datadir.path()).unwrap().unwrap();
-        assert_eq!(made.listen, "127.0.0.1:8552".parse().unwrap());
+        let generated = config(&args, datadir.path()).unwrap().unwrap();
+        assert_eq!(generated.listen, "127.0.0.1:8552".parse().unwrap());
         let read = config(&args, datadir.path()).unwrap().unwrap();
-        assert_eq!(made.secret, read.secret);
+        assert_eq!(generated.secret, read.secret);
         let path = datadir.path().join(SECRET_FILE);
-        assert_eq!(fs::read_to_string(&path).unwrap(), made.secret.to_hex());
+        assert_eq!(fs::read_to_string(&path).unwrap(), generated.secret.to_hex());
 
-        fs::write(&path, format!("\u{feff}{}\r\n", made.secret.to_hex())).unwrap();
-        assert_eq!(config(&args, datadir.path()).unwrap().unwrap().secret, made.secret);
+        fs::write(&path, format!("\u{feff}{}\r\n", generated.secret.to_hex())).unwrap();
+        assert_eq!(config(&args, datadir.path()).unwrap().unwrap().secret, generated.secret);
 
         fs::write(&path, "").unwrap();
         let named = AuthRpcArgs { jwtsecret: Some(path.clone()), ..args.clone() };
         assert!(config(&named, datadir.path()).is_err());
-        assert_ne!(config(&args, datadir.path()).unwrap().unwrap().secret, made.secret);
+        assert_ne!(config(&args, datadir.path()).unwrap().unwrap().secret, generated.secret);
 
         fs::write(&path, "0x12").unwrap();
         let refused = config(&args, datadir.path()).unwrap_err();
         assert!(format!("{refused:#}").contains("invalid JWT secret"), "{refused:#}");
         let elsewhere = AuthRpcArgs { jwtsecret: Some(datadir.path().join("a/b")), ..args };
-        assert_ne!(config(&elsewhere, datadir.path()).unwrap().unwrap().secret, made.secret);
+        assert_ne!(config(&elsewhere, datadir.path()).unwrap().unwrap().secret, generated.secret);
     }
 
     #[test]

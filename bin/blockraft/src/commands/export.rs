@@ -1,4 +1,4 @@
-//! `blockraft export`: a data directory's chain into a chain file.
+//! `blockraft export`: writes a data directory's blocks to a chain file.
 
 use crate::{
     cli::ExportArgs,
@@ -28,11 +28,11 @@ pub(crate) fn run(args: ExportArgs, format: OutputFormat) -> anyhow::Result<Exit
     let count = to - from + 1;
     let to_stdout = args.out == Path::new("-");
     let mut progress = Progress::start("exported", Some(count));
-    let mut done = 0;
+    let mut exported_count = 0;
     let export = |mut out: &mut dyn Write| {
         let summary = export_chain(&store, blocks, &mut out, &mut || {
-            done += 1;
-            progress.show(done, 0);
+            exported_count += 1;
+            progress.show(exported_count, 0);
         });
         anyhow::Ok(summary?)
     };
@@ -44,10 +44,10 @@ pub(crate) fn run(args: ExportArgs, format: OutputFormat) -> anyhow::Result<Exit
         interrupt::discard_pending_files_on_signal()?;
         output_file::write_with(&args.out, export)
     };
-    let cannot = || format!("cannot write {}", args.out.display());
-    let ExportSummary { bytes, not_carried } = exported.with_context(cannot)?;
+    let write_error = || format!("cannot write {}", args.out.display());
+    let ExportSummary { bytes, not_carried } = exported.with_context(write_error)?;
     if to_stdout {
-        output_file::sync_stdout().with_context(cannot)?;
+        output_file::sync_stdout().with_context(write_error)?;
     }
     progress.finish();
     if !not_carried.is_empty() {
@@ -79,12 +79,12 @@ fn open(args: &ExportArgs) -> anyhow::Result<(Option<RetiredCopy>, Store)> {
         Err(error) if error.is_full() => error,
         opened => return Ok((None, opened?)),
     };
-    let beside = if args.out == Path::new("-") || output_file::is_stream(&args.out) {
+    let copy_location = if args.out == Path::new("-") || output_file::is_stream(&args.out) {
         std::env::temp_dir().join(format!("blockraft-export-{}", std::process::id()))
     } else {
         args.out.clone()
     };
-    let copy = RetiredCopy::create(&args.datadir, &beside)?.ok_or(error)?;
+    let copy = RetiredCopy::create(&args.datadir, &copy_location)?.ok_or(error)?;
     let store = Store::open(copy.path())?;
     Ok((Some(copy), store))
 }

@@ -1,4 +1,5 @@
-//! `blockraft forward`: the cluster address of members that run separately, as in Compose.
+//! `blockraft forward`: serves one RPC address that forwards to separately started members, as in
+//! Docker Compose.
 
 use crate::{
     cli::ForwardArgs,
@@ -16,9 +17,9 @@ use tokio::net::TcpListener;
 pub(crate) fn run(args: ForwardArgs) -> anyhow::Result<ExitCode> {
     start_logging(false);
     let address = SocketAddr::new(args.host, args.cluster_port);
-    let own = [reachable(address).to_string(), format!("localhost:{}", address.port())];
+    let local_addresses = [reachable(address).to_string(), format!("localhost:{}", address.port())];
     ensure!(
-        !args.members.iter().any(|member| own.contains(member)),
+        !args.members.iter().any(|member| local_addresses.contains(member)),
         "{address} is both the cluster address and a member's address; choose another port with --cluster-port"
     );
     standalone_runtime()?.block_on(async {

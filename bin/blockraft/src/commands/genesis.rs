@@ -16,10 +16,11 @@ use blockraft_primitives::{Allowlists, ClusterGenesis, ClusterOptions, Hardfork}
 use blockraft_storage::PendingFile;
 use std::process::ExitCode;
 
-/// Gas of a block unless a flag or a forked block names it.
+/// Block gas limit, unless a flag or a forked block sets it.
 const GAS_LIMIT_DEFAULT: u64 = 100_000_000;
 
-/// `with_fork` turns a genesis into that of the fork which the arguments ask for, if any.
+/// Writes a new genesis file. If the arguments request a fork of another chain, `with_fork` adapts
+/// the genesis to it.
 pub(crate) fn run(
     args: &GenesisArgs,
     with_fork: fn(&GenesisArgs, ClusterGenesis) -> anyhow::Result<ClusterGenesis>,
@@ -56,8 +57,8 @@ pub(crate) fn run(
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns the built-in chain's forks and contracts with the given accounts and options. The
-/// development accounts are left out: their private keys are published.
+/// Builds a genesis from the built-in chain's hardforks and contracts, and the given accounts and
+/// options. The development accounts are left out: their private keys are published.
 fn build(args: &GenesisArgs) -> anyhow::Result<ClusterGenesis> {
     let is_fork = args.fork.upstream.has_url();
     ensure!(

@@ -5,9 +5,10 @@ use anyhow::Context;
 use blockraft_primitives::NodeId;
 use std::{fs, os::unix::fs::MetadataExt, path::Path};
 
-/// The file in the data directory that holds the stamp.
+/// Name of the file in the data directory that records the last successful genesis check.
 const STAMP: &str = "genesis.checked";
-/// A smaller genesis is read at every start: that is quick, and repeats its warnings.
+/// Minimum size of a genesis file whose check is cached. A smaller file is read at every start,
+/// which is quick and repeats its warnings.
 const STAMPED_BYTES_MIN: u64 = 1 << 20;
 
 /// Runs `prepare`, unless it has succeeded before with these arguments and no file that it compares
@@ -15,7 +16,8 @@ const STAMPED_BYTES_MIN: u64 = 1 << 20;
 pub(crate) fn prepare_once(
     datadir: &Path,
     file: &Path,
-    (node_id, cluster_name): (NodeId, &str),
+    node_id: NodeId,
+    cluster_name: &str,
     prepare: impl FnOnce() -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let Some(given) = version(file).filter(|_| is_large(file)) else { return prepare() };
@@ -25,7 +27,9 @@ pub(crate) fn prepare_once(
         Some(format!("{given}\n{stored}\n{identity}\n{node_id} {cluster_name:?}\n"))
     };
     let path = datadir.join(STAMP);
-    if stamp().is_some_and(|stamp| fs::read_to_string(&path).is_ok_and(|there| there == stamp)) {
+    if stamp()
+        .is_some_and(|stamp| fs::read_to_string(&path).is_ok_and(|recorded| recorded == stamp))
+    {
         return Ok(());
     }
     prepare()?;
@@ -45,7 +49,7 @@ fn is_large(file: &Path) -> bool {
     fs::metadata(file).is_ok_and(|metadata| metadata.len() >= STAMPED_BYTES_MIN)
 }
 
-/// A text that changes whenever the file is written or replaced.
+/// Returns a fingerprint that changes whenever the file is written or replaced.
 fn version(file: &Path) -> Option<String> {
     let file = fs::metadata(file).ok()?;
     Some(format!("{} {} {}.{}", file.ino(), file.len(), file.ctime(), file.ctime_nsec()))
@@ -65,7 +69,7 @@ mod tests {
             fs::write(dir.path().join(name), "{}").unwrap();
         }
         let start = |node_id, result: anyhow::Result<()>| {
-            let _ = prepare_once(dir.path(), &file, (node_id, "c"), || {
+            let _ = prepare_once(dir.path(), &file, node_id, "c", || {
                 count.set(count.get() + 1);
                 result
             });

@@ -47,7 +47,7 @@ async fn require_ready(url: &str) -> anyhow::Result<Readiness> {
 }
 
 /// Returns the RPC addresses of the first server that runs from this executable. If none is
-/// visible, returns the addresses that the variables give to `node` and `dev`.
+/// visible, returns the addresses that environment variables configure for `node` and `dev`.
 fn local_addresses() -> anyhow::Result<Vec<SocketAddr>> {
     for command_line in command_lines() {
         let addresses = rpc_addresses(command_line)?;
@@ -66,15 +66,17 @@ fn local_addresses() -> anyhow::Result<Vec<SocketAddr>> {
     Ok(addresses)
 }
 
-/// Returns the command lines of the processes that run this executable, by process id. Empty
-/// without `/proc`.
+/// Returns the command lines of the processes that run this executable, ordered by process id. The
+/// list is empty on a system without `/proc`.
 pub(super) fn command_lines() -> Vec<Vec<OsString>> {
-    let own = std::env::current_exe().ok();
+    let current_exe = std::env::current_exe().ok();
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let mut ids: Vec<u32> =
         entries.filter_map(|it| it.file_name().to_str()?.parse().ok()).collect();
     ids.sort_unstable();
-    ids.retain(|id| fs::read_link(format!("/proc/{id}/exe")).is_ok_and(|exe| Some(exe) == own));
+    ids.retain(|id| {
+        fs::read_link(format!("/proc/{id}/exe")).is_ok_and(|exe| Some(exe) == current_exe)
+    });
     let split = |line: Vec<u8>| {
         let words = line.strip_suffix(b"\0").unwrap_or(&line).split(|byte| *byte == 0);
         words.map(|word| OsStr::from_bytes(word).to_owned()).collect()

@@ -1,4 +1,4 @@
-//! `blockraft import`: a chain file into a data directory.
+//! `blockraft import`: imports the blocks of a chain file into a data directory.
 
 use crate::{
     cli::{DEFAULT_CLUSTER_NAME, History, ImportArgs},
@@ -29,7 +29,7 @@ use std::{
     time::Duration,
 };
 
-/// The member that a directory made by an import is of.
+/// Node id of a data directory that an import creates.
 const NODE_ID: u64 = 1;
 
 pub(crate) fn run(args: ImportArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
@@ -41,12 +41,12 @@ pub(crate) fn run(args: ImportArgs, format: OutputFormat) -> anyhow::Result<Exit
     let (total, file) = open(&args.chain)?;
     match blockraft_storage::read_genesis(&args.datadir)? {
         None => init::prepare(&args.datadir, &genesis, NODE_ID, DEFAULT_CLUSTER_NAME)?,
-        Some(there) => ensure!(
-            there.hash() == genesis.hash(),
+        Some(stored) => ensure!(
+            stored.hash() == genesis.hash(),
             "data directory {} belongs to the chain with genesis hash {}, not {}: use that chain's genesis file, or a \
              new --datadir",
             args.datadir.display(),
-            there.hash(),
+            stored.hash(),
             genesis.hash()
         ),
     }
@@ -61,18 +61,18 @@ pub(crate) fn run(args: ImportArgs, format: OutputFormat) -> anyhow::Result<Exit
         workers,
         trie_bytes,
         ChainSource::new(file),
-        &mut |so_far| {
-            progress.show(so_far.blocks(), so_far.gas);
+        &mut |counts| {
+            progress.show(counts.blocks(), counts.gas);
         },
     )
     .with_context(|| format!("cannot import into {}", args.datadir.display()))?;
-    let took = progress.finish();
+    let elapsed = progress.finish();
     if imported.progress.imported > 0 {
         let ImportProgress { imported: blocks, gas, .. } = imported.progress;
-        output::progress(&progress::speed("imported", blocks, gas, took));
-        output::progress(&busy_stages(&imported.stages, took));
+        output::progress(&progress::speed("imported", blocks, gas, elapsed));
+        output::progress(&busy_stages(&imported.stages, elapsed));
     }
-    print(&imported, took, format);
+    print(&imported, elapsed, format);
     if imported.failure.is_none() && genesis.spec.signers().is_some() && is_read_only(&store) {
         output::progress(&format!(
             "the chain is read-only. Once its signers have stopped and all blocks are here, continue it with: \
@@ -96,20 +96,20 @@ fn open(path: &Path) -> anyhow::Result<(Option<u64>, Box<dyn Read + Send>)> {
     if path == Path::new("-") {
         return Ok((None, Box::new(io::stdin())));
     }
-    let cannot = || format!("cannot read chain file {}", path.display());
-    let mut file = File::open(path).with_context(cannot)?;
-    if !file.metadata().with_context(cannot)?.is_file() {
+    let read_error = || format!("cannot read chain file {}", path.display());
+    let mut file = File::open(path).with_context(read_error)?;
+    if !file.metadata().with_context(read_error)?.is_file() {
         return Ok((None, Box::new(file)));
     }
-    let total = count_blocks(&file).with_context(cannot)?;
-    file.rewind().with_context(cannot)?;
+    let total = count_blocks(&file).with_context(read_error)?;
+    file.rewind().with_context(read_error)?;
     Ok((total, Box::new(file)))
 }
 
-/// `stages, busy: decode 9 %, recover 60 %, execute 12 %, hash 31 %, write 40 % of the time`
-fn busy_stages(stages: &ImportStages, took: Duration) -> String {
+/// Formats the percentage of the elapsed time for which each import stage was busy.
+fn busy_stages(stages: &ImportStages, elapsed: Duration) -> String {
     let share = |(name, busy): (&str, Duration)| {
-        format!("{name} {:.0} %", 100.0 * busy.as_secs_f64() / took.as_secs_f64())
+        format!("{name} {:.0} %", 100.0 * busy.as_secs_f64() / elapsed.as_secs_f64())
     };
     let shares: Vec<String> = named_stages(stages).into_iter().map(share).collect();
     format!("utilisation of the import stages: {}", shares.join(", "))
@@ -126,7 +126,7 @@ fn named_stages(stages: &ImportStages) -> [(&'static str, Duration); 5] {
     ]
 }
 
-fn print(imported: &ImportSummary, took: Duration, format: OutputFormat) {
+fn print(imported: &ImportSummary, elapsed: Duration, format: OutputFormat) {
     let ImportSummary { progress, stages, number, head, root, failure } = imported;
     match format {
         OutputFormat::Text => {
@@ -143,12 +143,12 @@ fn print(imported: &ImportSummary, took: Duration, format: OutputFormat) {
             "number": number,
             "head": head,
             "root": root,
-            "seconds": took.as_secs_f64(),
+            "seconds": elapsed.as_secs_f64(),
             "busySeconds": named_stages(stages)
                 .map(|(name, busy)| (name, busy.as_secs_f64()))
                 .into_iter()
                 .collect::<BTreeMap<_, _>>(),
-            "mgasPerSecond": progress.gas as f64 / 1e6 / took.as_secs_f64(),
+            "mgasPerSecond": progress.gas as f64 / 1e6 / elapsed.as_secs_f64(),
             "error": failure.as_ref().map(ToString::to_string),
         })),
     }

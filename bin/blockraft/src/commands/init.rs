@@ -1,4 +1,4 @@
-//! `blockraft init`: a data directory from a genesis file.
+//! `blockraft init`: initialises a data directory from a genesis file.
 
 use crate::{
     accounts::DevAccount,
@@ -22,13 +22,13 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
-/// The genesis of `dev` and `devnet` when none is named.
+/// The built-in genesis JSON, which `dev` and `devnet` use without `--genesis`.
 pub(crate) const DEV_GENESIS: &str = include_str!("../../../../genesis/dev.json");
 
 /// The file of a data directory that names its cluster, unless that has the default name.
 const CLUSTER_NAME_FILE: &str = "cluster-name";
 
-/// A longer genesis file takes seconds to read.
+/// Size above which reading a genesis file takes seconds, and is announced to the user.
 const LARGE_GENESIS_BYTES: u64 = 50 << 20;
 
 pub(crate) fn run(args: InitArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
@@ -112,7 +112,7 @@ fn review(genesis: &ClusterGenesis) -> Vec<KeyFinding> {
     genesis.review(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs())
 }
 
-/// Fails if the genesis describes a chain that this release would not make.
+/// Fails if a JSON key of the genesis describes a chain that this release refuses to create.
 fn check_keys(genesis: &ClusterGenesis) -> anyhow::Result<()> {
     let mut refused =
         review(genesis).into_iter().filter(|finding| finding.effect == KeyEffect::Refused);
@@ -125,8 +125,8 @@ fn check_keys(genesis: &ClusterGenesis) -> anyhow::Result<()> {
 }
 
 /// Prepares a data directory from a genesis file, and returns the directory's genesis. An existing
-/// directory keeps its own; the differences are printed. `adapt` may change the options of the
-/// file's genesis.
+/// directory keeps its stored genesis, and the differences from the file are printed. `adapt` may
+/// change the options of the file's genesis.
 pub(crate) fn prepare_from(
     datadir: &Path,
     file: &Path,
@@ -141,12 +141,12 @@ pub(crate) fn prepare_from(
     });
     match prepared {
         Ok(genesis) => {
-            let there = blockraft_storage::read_rules(datadir, genesis.header.state_root)?;
-            for difference in there.differences(&genesis) {
+            let stored = blockraft_storage::read_rules(datadir, genesis.header.state_root)?;
+            for difference in stored.differences(&genesis) {
                 output::progress(&format!("{} keeps {difference}", datadir.display()));
             }
             // Both have one state root, so the accounts are the same.
-            Ok(ClusterGenesis { accounts: genesis.accounts, ..there })
+            Ok(ClusterGenesis { accounts: genesis.accounts, ..stored })
         }
         Err(_) if is_made_from(datadir, file, node_id, cluster_name) => {
             output::progress(&format!(
@@ -167,16 +167,16 @@ pub(crate) fn prepare_from(
 pub(crate) fn accept_added_transitions(
     datadir: &Path,
     file: &Path,
-    (node_id, cluster_name): (NodeId, &str),
+    node_id: NodeId,
+    cluster_name: &str,
     error: anyhow::Error,
 ) -> anyhow::Result<Vec<Transition>> {
     let given = fs::File::open(file).ok().and_then(|file| ClusterGenesis::from_file(file).ok());
-    let (Some(given), Ok(Some(there))) = (given, blockraft_storage::read_genesis(datadir)) else {
-        return Err(error);
-    };
-    let added = there.transitions_added_by(&given).ok_or(error)?;
+    let stored = blockraft_storage::read_genesis(datadir).ok().flatten();
+    let Some((given, stored)) = given.zip(stored) else { return Err(error) };
+    let added = stored.transitions_added_by(&given).ok_or(error)?;
     check_keys(&given)?;
-    prepare(datadir, &there, node_id, cluster_name)?;
+    prepare(datadir, &stored, node_id, cluster_name)?;
     Ok(added)
 }
 
@@ -193,8 +193,8 @@ pub(crate) fn accept_lost_name(
         return Err(error);
     }
     let given = adapt(read_genesis(file)?)?;
-    let there = blockraft_storage::read_rules(datadir, given.header.state_root)?;
-    if cluster_id(&there, "") != cluster_id(&given, "") {
+    let stored = blockraft_storage::read_rules(datadir, given.header.state_root)?;
+    if cluster_id(&stored, "") != cluster_id(&given, "") {
         return Err(error);
     }
     output::progress(&format!(
@@ -204,18 +204,18 @@ pub(crate) fn accept_lost_name(
     Ok(())
 }
 
-/// Whether an earlier release made the directory from this file. It ignored keys in other letter
-/// case.
+/// Returns whether an earlier release created the data directory from this genesis file. Such
+/// releases ignored JSON keys with a different letter case.
 fn is_made_from(datadir: &Path, file: &Path, node_id: NodeId, cluster_name: &str) -> bool {
-    let Ok(Some(there)) = blockraft_storage::read_genesis(datadir) else { return false };
+    let Ok(Some(stored)) = blockraft_storage::read_genesis(datadir) else { return false };
     let Ok(text) = fs::read_to_string(file) else { return false };
     let Ok(genesis) = ClusterGenesis::from_json(&text) else { return false };
-    there.hash() == genesis.hash() && prepare(datadir, &genesis, node_id, cluster_name).is_ok()
+    stored.hash() == genesis.hash() && prepare(datadir, &genesis, node_id, cluster_name).is_ok()
 }
 
-/// The genesis of `dev` and `devnet`: the named file, or the built-in one with these accounts
-/// funded. Block time and gas limit are those of the arguments, if given. It says that the chain is
-/// for development.
+/// Returns the genesis of `dev` and `devnet`: the `--genesis` file, or the built-in one with
+/// `accounts` funded. The arguments may override the block time and gas limit. The result is marked
+/// as a development chain.
 pub(crate) fn development_genesis(
     args: &ChainArgs,
     accounts: &[DevAccount],
@@ -256,38 +256,38 @@ pub(crate) fn development_genesis(
     Ok(ClusterGenesis::new(genesis)?)
 }
 
-/// Activates the forks after Paris up to `newest` from block 0, and no later one.
+/// Activates the post-Paris hardforks up to `newest` at genesis, and disables all later ones.
 pub(crate) fn set_hardfork(config: &mut ChainConfig, newest: Hardfork) {
-    for fork in Hardfork::required().filter(|fork| fork.begins_at_time()) {
-        fork.set_start(config, (fork <= newest).then_some(0));
+    for hardfork in Hardfork::required().filter(|hardfork| hardfork.begins_at_time()) {
+        hardfork.set_start(config, (hardfork <= newest).then_some(0));
     }
 }
 
-/// Gives the forks up to `newest` the blob limits of the public networks, where they have none.
+/// Adds the public networks' blob limits for each hardfork up to `newest` that has none configured.
 pub(crate) fn add_blob_limits(config: &mut ChainConfig, newest: Hardfork) {
-    for fork in Hardfork::required().filter(|fork| *fork <= newest) {
-        if let Some(params) = fork.blob_params() {
-            config.blob_schedule.entry(fork.name().to_owned()).or_insert(params);
+    for hardfork in Hardfork::required().filter(|hardfork| *hardfork <= newest) {
+        if let Some(params) = hardfork.blob_params() {
+            config.blob_schedule.entry(hardfork.name().to_owned()).or_insert(params);
         }
     }
 }
 
-/// Fails where a directory belongs to the other one of `dev` and `devnet`.
+/// Fails if `dev` is started on a directory that `devnet` created, or the reverse.
 pub(crate) fn check_kind(datadir: &Path, is_devnet: bool) -> anyhow::Result<()> {
-    let (other, command) = if is_devnet {
+    let (is_other_layout, command) = if is_devnet {
         (has_chain(datadir), "dev")
     } else {
         (has_chain(&datadir.join("node-1")), "devnet")
     };
     let datadir = datadir.display();
     anyhow::ensure!(
-        !other,
+        !is_other_layout,
         "{datadir} was created by `blockraft {command}`: start it with `blockraft {command} --datadir {datadir}`"
     );
     Ok(())
 }
 
-/// A warning of contracts that blocks of this chain will call and that its block 0 does not have.
+/// Returns a warning if the genesis state lacks system contracts that the chain's blocks will call.
 fn missing_contracts(genesis: &ClusterGenesis) -> Option<String> {
     let missing = blockraft_execution::request_contracts(&genesis.spec, u64::MAX - 1)
         .iter()
@@ -306,8 +306,8 @@ fn missing_contracts(genesis: &ClusterGenesis) -> Option<String> {
     })
 }
 
-/// Prepares a data directory. One that is already prepared for the same chain and member stays as
-/// it is.
+/// Initialises a data directory. A directory that is already initialised for the same chain and
+/// member is left unchanged.
 pub(crate) fn prepare(
     datadir: &Path,
     genesis: &ClusterGenesis,
@@ -319,44 +319,45 @@ pub(crate) fn prepare(
     }
     ensure_no_dangling_link(datadir)?;
     let earlier = genesis.of_first_release().filter(|earlier| {
-        let there = blockraft_storage::read_rules(datadir, earlier.header.state_root);
-        there.is_ok_and(|there| there.hash() == earlier.hash())
+        let on_disk = blockraft_storage::read_rules(datadir, earlier.header.state_root);
+        on_disk.is_ok_and(|on_disk| on_disk.hash() == earlier.hash())
     });
     let stored = earlier.or_else(|| same_fork_at_other_block(datadir, genesis));
     let stored = stored.or_else(|| with_incomplete_forks(datadir, genesis));
     let genesis = stored.as_ref().unwrap_or(genesis);
     let identity = identity(genesis, node_id, cluster_name)?;
     when_unlocked(|| blockraft_storage::init(datadir, genesis, &identity)).map_err(|error| {
-        let others = match &error {
+        let differences = match &error {
             StorageError::AnotherGenesis { .. } | StorageError::AnotherCluster { .. } => {
                 other_rules(datadir, genesis)
             }
             _ => String::new(),
         };
         anyhow::Error::new(error)
-            .context(format!("cannot initialise {}{others}", datadir.display()))
+            .context(format!("cannot initialise {}{differences}", datadir.display()))
     })?;
     record_cluster_name(datadir, cluster_name)
 }
 
-/// Returns a directory's genesis if it differs from `given` only by resets of their fork.
+/// Returns the stored genesis if it and `given` describe the same forked chain, and differ only
+/// because the fork was reset to another block.
 fn same_fork_at_other_block(datadir: &Path, given: &ClusterGenesis) -> Option<ClusterGenesis> {
     let given_first = given.options.fork.as_ref()?.first_hashes;
-    let there = blockraft_storage::read_genesis(datadir).ok()??;
-    let was_reset = given_first.or(there.options.fork.as_ref()?.first_hashes).is_some();
-    (was_reset && identifying_hashes(&there) == identifying_hashes(given)).then_some(there)
+    let stored = blockraft_storage::read_genesis(datadir).ok()??;
+    let was_reset = given_first.or(stored.options.fork.as_ref()?.first_hashes).is_some();
+    (was_reset && identifying_hashes(&stored) == identifying_hashes(given)).then_some(stored)
 }
 
-/// Returns a directory's genesis if an earlier release made it from the file of `given`, without
-/// completing its forks.
+/// Returns the stored genesis if an earlier release created it from the same file as `given`, but
+/// without completing its hardfork schedule.
 fn with_incomplete_forks(datadir: &Path, given: &ClusterGenesis) -> Option<ClusterGenesis> {
     if !given.has_signers_rules {
         return None;
     }
-    let there = blockraft_storage::read_genesis(datadir).ok()??;
-    let is_same = !there.has_signers_rules
-        && identifying_hashes(&there.as_read_today().ok()?) == identifying_hashes(given);
-    is_same.then_some(there)
+    let stored = blockraft_storage::read_genesis(datadir).ok()??;
+    let is_same = !stored.has_signers_rules
+        && identifying_hashes(&stored.as_read_today().ok()?) == identifying_hashes(given);
+    is_same.then_some(stored)
 }
 
 fn ensure_no_dangling_link(datadir: &Path) -> anyhow::Result<()> {
@@ -370,12 +371,12 @@ fn ensure_no_dangling_link(datadir: &Path) -> anyhow::Result<()> {
     }
 }
 
-/// The differences between a directory's genesis and this one, as text.
+/// Formats the differences between the stored genesis and `genesis` for an error message.
 fn other_rules(datadir: &Path, genesis: &ClusterGenesis) -> String {
     const SHOWN: usize = 8;
-    let Ok(Some(there)) = blockraft_storage::read_genesis(datadir) else { return String::new() };
+    let Ok(Some(stored)) = blockraft_storage::read_genesis(datadir) else { return String::new() };
     let mut differences =
-        there.differences(genesis).into_iter().chain(there.account_differences(genesis));
+        stored.differences(genesis).into_iter().chain(stored.account_differences(genesis));
     let mut text = String::new();
     for difference in differences.by_ref().take(SHOWN) {
         text += &format!("\n  it has {difference}");
@@ -386,7 +387,7 @@ fn other_rules(datadir: &Path, genesis: &ClusterGenesis) -> String {
     if text.is_empty() { text } else { text + "\n" }
 }
 
-/// The identity of a cluster's member.
+/// Returns a member's identity: its cluster id and node id.
 pub(crate) fn identity(
     genesis: &ClusterGenesis,
     node_id: NodeId,
@@ -396,15 +397,15 @@ pub(crate) fn identity(
     Ok(Identity { cluster_id: cluster_id(genesis, cluster_name), node_id })
 }
 
-/// Returns the flag that a node needs beside its genesis file to join the cluster of a data
-/// directory.
+/// Returns the `--cluster-name` flag that a new node needs to join this data directory's cluster,
+/// or an empty string for the default name.
 pub(crate) fn cluster_flag(datadir: &Path) -> anyhow::Result<String> {
     let genesis = blockraft_storage::read_genesis(datadir)?
         .context("the data directory has no genesis file")?;
     let name = cluster_name(datadir);
-    let is_right =
+    let is_name_correct =
         blockraft_storage::read_identity(datadir)?.cluster_id == cluster_id(&genesis, &name);
-    Ok(match (is_right, name == DEFAULT_CLUSTER_NAME) {
+    Ok(match (is_name_correct, name == DEFAULT_CLUSTER_NAME) {
         (true, true) => String::new(),
         (true, false) => format!(" --cluster-name {}", output::shell_word(name)),
         // Earlier releases did not record the name.
@@ -428,8 +429,8 @@ pub(crate) fn record_cluster_name(datadir: &Path, name: &str) -> anyhow::Result<
         .context("cannot record the name of the cluster")
 }
 
-/// The address to listen on for a member with this public address: all addresses of the host if
-/// that is a name.
+/// Returns the listen address for a member's public address. A host name is replaced with
+/// `0.0.0.0`.
 pub(crate) fn listening(address: &str) -> String {
     match (address.parse::<SocketAddr>(), address.rsplit_once(':')) {
         (Err(_), Some((_, port))) => format!("0.0.0.0:{port}"),
@@ -437,15 +438,15 @@ pub(crate) fn listening(address: &str) -> String {
     }
 }
 
-/// The id of a cluster: a hash of block 0, the cluster's name, and the chain id and forks, which
-/// block 0 does not contain. Options of `config.blockraft` are left out.
+/// Computes the cluster id: a hash of block 0, the cluster's name, and the chain id and hardforks,
+/// which block 0 does not contain. Options of `config.blockraft` are left out.
 pub(crate) fn cluster_id(genesis: &ClusterGenesis, cluster_name: &str) -> B256 {
     let [block, rules] = identifying_hashes(genesis);
     keccak256([block.as_slice(), rules.as_slice(), cluster_name.as_bytes()].concat())
 }
 
-/// Returns the hashes of a genesis' block and rules. A fork that was reset to another block keeps
-/// those of its first genesis.
+/// Returns the genesis block hash and the hash of the chain configuration. A fork that was reset to
+/// another block keeps those of its first genesis.
 pub(crate) fn identifying_hashes(genesis: &ClusterGenesis) -> [B256; 2] {
     if let Some(first) = genesis.options.fork.as_ref().and_then(|forked| forked.first_hashes) {
         return first;
@@ -472,9 +473,9 @@ mod tests {
         let other_chain = DEV_GENESIS.replace("1337", "1338");
         let other_timing = DEV_GENESIS.replace("\"blockTimeMs\": 0", "\"blockTimeMs\": 700");
         assert!(other_chain != DEV_GENESIS && other_timing != DEV_GENESIS);
-        let mine = id(DEV_GENESIS, "a");
-        assert_ne!(id(DEV_GENESIS, "b"), mine);
-        assert_ne!(id(&other_chain, "a"), mine);
-        assert_eq!(id(&other_timing, "a"), mine);
+        let base_id = id(DEV_GENESIS, "a");
+        assert_ne!(id(DEV_GENESIS, "b"), base_id);
+        assert_ne!(id(&other_chain, "a"), base_id);
+        assert_eq!(id(&other_timing, "a"), base_id);
     }
 }

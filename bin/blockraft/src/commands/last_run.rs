@@ -12,14 +12,14 @@ use std::{io, path::Path};
 
 const FILE: &str = "last-run.json";
 
-/// The recorded settings. A directory starts without them, so a file that cannot be read or written
-/// causes only a warning.
+/// The settings that the last `dev` or `devnet` run recorded in its directory. A chain can start
+/// without them, so a file that cannot be read or written causes only a warning.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct LastRun {
-    /// The private keys of the chain's accounts. The phrase is never stored.
+    /// The private keys of the chain's accounts. The mnemonic is never stored.
     pub(crate) keys: Vec<B256>,
-    /// The number of those accounts that the run unlocked.
+    /// The number of accounts that the run unlocked.
     pub(crate) unlocked_count: usize,
     pub(crate) had_test_key: bool,
     /// The number of a devnet's nodes.
@@ -43,7 +43,7 @@ impl LastRun {
         root.join(FILE).exists()
     }
 
-    /// Returns whether the last run had a test key, or the file that would tell is unreadable.
+    /// Returns whether the last run had a test key, or its settings file is unreadable.
     pub(crate) fn may_have_had_test_key(root: &Path) -> bool {
         Self::parse(&root.join(FILE)).map_or_else(|_| Self::exists(root), |run| run.had_test_key)
     }
@@ -79,8 +79,8 @@ impl LastRun {
         }
     }
 
-    /// Returns the recorded accounts. Private ones that a test key guarded are withheld from a run
-    /// without one.
+    /// Returns the recorded accounts. Accounts of a custom mnemonic that were guarded by a test key
+    /// are withheld from a run without a test key.
     pub(crate) fn accounts(&self, has_test_key: bool) -> Vec<DevAccount> {
         if self.had_test_key && !has_test_key && self.has_secret_keys() {
             output::warning(
@@ -95,7 +95,7 @@ impl LastRun {
         self.keys.iter().filter_map(|key| DevAccount::from_key(*key).ok())
     }
 
-    /// Returns whether the keys are those of a user's own phrase.
+    /// Returns whether the keys come from a user's mnemonic, and not from the public test mnemonic.
     fn has_secret_keys(&self) -> bool {
         self.all_accounts().next().is_some_and(|first| !accounts::are_public(&[first]))
     }

@@ -1,5 +1,5 @@
-//! `blockraft load` and `devnet --load`: signed transactions of the [mix](super::workload) at a
-//! steady rate.
+//! `blockraft load` and `devnet --load`: send signed transactions of the
+//! [generated workload](super::workload) at a steady rate.
 //!
 //! The senders are random accounts, so their nonces never collide with a user's or with another
 //! load's. If the chain refuses or loses their transactions, the generator starts again with new
@@ -26,9 +26,9 @@ use session::Session;
 use std::{process::ExitCode, time::Duration};
 use tokio::time::{Instant, MissedTickBehavior};
 
-/// Time between two batches.
+/// Interval between two batches of transactions.
 const TICK: Duration = Duration::from_millis(100);
-/// Time between two checks of the pool and the session.
+/// Interval between checks for a pool backlog and for lost transactions.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The generator pauses while the pool holds more executable transactions than this.
 const BACKLOG_MAX: u64 = 5_000;
@@ -52,12 +52,12 @@ pub(crate) fn run(args: &LoadArgs, format: OutputFormat) -> anyhow::Result<ExitC
     let funder =
         funder.map_err(|_| anyhow::anyhow!("--private-key needs 64 hexadecimal digits"))?;
     let sent = runtime()?.block_on(async {
-        let members = Members::new(&args.rpc, args.cacert.as_deref())?;
+        let client = Members::new(&args.rpc, args.cacert.as_deref())?;
         let total = args.seconds.map(|seconds| u64::from(seconds) * u64::from(args.tps));
-        let mut load = Load { funder, total, ..Load::new(members, args.tps) };
+        let mut load = Load { funder, total, ..Load::new(client, args.tps) };
         tokio::select! {
             stop = signals::stop_requested(false) => stop?,
-            done = load.run() => done?,
+            result = load.run() => result?,
         }
         anyhow::Ok(load.sent)
     })?;
@@ -68,25 +68,27 @@ pub(crate) fn run(args: &LoadArgs, format: OutputFormat) -> anyhow::Result<ExitC
     Ok(ExitCode::SUCCESS)
 }
 
-/// A load generator.
+/// Sends generated transactions to a cluster at a steady rate.
 pub(crate) struct Load {
     members: Members,
     tps: u32,
     /// The key of the account that funds the senders, if the user has named one.
     funder: Option<B256>,
-    /// The number of transactions after which it ends.
+    /// The number of transactions after which the generator stops; `None` for no limit.
     total: Option<u64>,
-    /// Acknowledged transactions of the mix, without the set-up.
+    /// The number of acknowledged workload transactions, excluding those for funding and
+    /// deployment.
     sent: u64,
 }
 
 impl Load {
-    /// Creates a generator of `tps` transactions a second that does not end.
-    pub(crate) const fn new(members: Members, tps: u32) -> Self {
-        Self { members, tps, funder: None, total: None, sent: 0 }
+    /// Creates a generator that sends `tps` transactions per second indefinitely.
+    pub(crate) const fn new(client: Members, tps: u32) -> Self {
+        Self { members: client, tps, funder: None, total: None, sent: 0 }
     }
 
-    /// Sends transactions until the total is reached. Fails if no session can be started.
+    /// Sends transactions until the transaction limit is reached. Fails if no session can be
+    /// started.
     pub(crate) async fn run(&mut self) -> anyhow::Result<()> {
         super::workload::check_hardfork(session::detect_hardfork(&mut self.members).await)?;
         let mut attempts = 0;
@@ -108,8 +110,8 @@ impl Load {
         }
     }
 
-    /// Sends a session's transactions at the rate. After a delay it catches up by at most one
-    /// second's transactions.
+    /// Sends a session's transactions at the target rate. After a delay it catches up by at most
+    /// one second's transactions.
     async fn send(&mut self, mut session: Session) -> anyhow::Result<()> {
         let start = Instant::now();
         let tps = u64::from(self.tps);
@@ -117,10 +119,10 @@ impl Load {
         let mut checked_at = start;
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        while let left @ 1.. = self.total.map_or(u64::MAX, |total| total - self.sent) {
+        while let remaining @ 1.. = self.total.map_or(u64::MAX, |total| total - self.sent) {
             ticks.tick().await;
             let due = start.elapsed().as_millis() as u64 * tps / 1000;
-            let count = (due - scheduled).min(tps).min(left);
+            let count = (due - scheduled).min(tps).min(remaining);
             scheduled = due;
             if count == 0 {
                 continue;

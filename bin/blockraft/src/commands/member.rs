@@ -1,4 +1,4 @@
-//! `blockraft member`: the members of a running cluster, and changes of the membership.
+//! `blockraft member`: lists and changes the members of a running cluster.
 
 use crate::{
     cli::{MemberCommand, RunningNodeArgs, SERVICE_DATADIR},
@@ -32,7 +32,9 @@ pub(crate) fn run(command: MemberCommand, format: OutputFormat) -> anyhow::Resul
             for id in ids {
                 let promotion = change_members(&node.datadir, Command::Promote { id });
                 let cluster = runtime()?.block_on(promotion)?;
-                if let (Some(warning), OutputFormat::Text) = (cluster.warning, format) {
+                if format == OutputFormat::Text
+                    && let Some(warning) = cluster.warning
+                {
                     output::print(&warning);
                 }
             }

@@ -1,4 +1,4 @@
-//! `blockraft node`: one member of a cluster.
+//! `blockraft node`: runs one member of a cluster.
 
 use crate::{
     cli::{History, MemberArg, NodeArgs, config_file},
@@ -27,7 +27,7 @@ use tokio::{
     time::Instant,
 };
 
-/// A node exits if its chain differs again within this time after it has rejoined.
+/// A node exits if its chain diverges from the cluster's again within this time after rejoining.
 const REJOIN_PAUSE_MIN: Duration = Duration::from_secs(60);
 
 /// Runs the member. `continue_fork` checks the upstream of a forked chain, and returns the options
@@ -39,7 +39,7 @@ pub(crate) fn run(
     args.config.as_deref().map(devnet_member::check_config_exists).transpose()?;
     let mut args = config_file::merged(args)?;
     let mut devnet = devnet_member::join(&mut args)?;
-    // `main` has seen the flag alone, not the file.
+    // `main` guards only a directory given by `--datadir`, not one from the configuration file.
     let _owner = args.datadir.as_deref().and_then(OwnerGuard::of);
     start_logging(args.log_json.unwrap_or(false));
     memory::use_small_pages();
@@ -58,11 +58,11 @@ pub(crate) fn run(
     runtime.block_on(serve(config, exit_with_parent))
 }
 
-/// Warns where peers need no certificate. `--members` names the founders only, so one entry there
-/// does not make a node alone.
+/// Warns if peers can connect without a certificate. `--members` names only the bootstrap members,
+/// so a single entry there does not make a node standalone.
 fn warn_of_open_port(config: &NodeConfig) {
-    let is_alone = config.raft.members.len() == 1 && config.raft.listen.ip().is_loopback();
-    if is_alone || config.raft.security.is_required() {
+    let is_standalone = config.raft.members.len() == 1 && config.raft.listen.ip().is_loopback();
+    if is_standalone || config.raft.security.is_required() {
         return;
     }
     if config.raft.security.is_on() {
@@ -78,28 +78,30 @@ fn warn_of_open_port(config: &NodeConfig) {
     }
 }
 
-/// Warns where strangers can get transactions of a fork that are valid on the other chain.
+/// Warns if a fork has its upstream's chain id and listens beyond loopback: other machines could
+/// then obtain signed transactions that are also valid on the upstream chain.
 pub(crate) fn warn_of_replays(genesis: &ClusterGenesis, address: SocketAddr) {
-    let has_other_chains_id = genesis
+    let has_upstream_chain_id = genesis
         .options
         .fork
         .as_ref()
         .is_some_and(|forked| forked.chain_id == genesis.spec.chain_id);
-    if has_other_chains_id && !address.ip().is_loopback() {
+    if has_upstream_chain_id && !address.ip().is_loopback() {
         output::progress(
             "warning: a transaction that is signed for this fork is valid on the forked chain, too: give it another --chain-id",
         );
     }
 }
 
-/// Runs a node until a signal asks it to stop or it fails. One whose state is not the chain's is
-/// healed and started again, once; one whose chain is not its cluster's joins again without that
-/// chain.
+/// Runs a node until it receives a stop signal or fails.
+///
+/// A node with an inconsistent state is repaired and restarted, once. A node whose chain has
+/// diverged from its cluster's resets to genesis and rejoins.
 pub(crate) async fn serve(
     mut config: NodeConfig,
     exit_with_parent: bool,
 ) -> anyhow::Result<ExitCode> {
-    let mut outvoted_at: Option<Instant> = None;
+    let mut diverged_at: Option<Instant> = None;
     let error = loop {
         let error = match start_and_serve(config.clone(), exit_with_parent).await {
             Ok(code) => return Ok(code),
@@ -108,8 +110,8 @@ pub(crate) async fn serve(
         let unused_at = match error.downcast_ref() {
             Some(NodeError::FoundedApart { unused_at }) => Some(*unused_at),
             Some(NodeError::OtherChain { .. }) => {
-                let before = outvoted_at.replace(Instant::now());
-                if before.is_some_and(|at| at.elapsed() < REJOIN_PAUSE_MIN) {
+                let last_diverged_at = diverged_at.replace(Instant::now());
+                if last_diverged_at.is_some_and(|at| at.elapsed() < REJOIN_PAUSE_MIN) {
                     return Err(error.context(
                         "this node's chain diverged from the cluster's again soon after it rejoined: check that all \
                          members use the same release and genesis file",
@@ -160,8 +162,8 @@ pub(crate) async fn serve_started(
     };
     tokio::select! {
         () = node.shutdown() => {}
-        again = signals::interrupted_again() => {
-            again?;
+        interrupt = signals::interrupted_again() => {
+            interrupt?;
             return Ok(ExitCode::from(130));
         }
     }
@@ -171,10 +173,10 @@ pub(crate) async fn serve_started(
     }
 }
 
-/// Stack of a thread that serves calls. Decoding a blob from JSON puts many copies of its 128 KiB
-/// there.
+/// Stack size of a thread that serves RPC calls. Decoding a blob from JSON puts many copies of its
+/// 128 KiB there.
 const STACK_BYTES: usize = 8 << 20;
-/// How long a blocking thread stays without work. Idle threads take turns, so with tokio's default
+/// How long an idle blocking thread stays alive. Idle threads take turns, so with tokio's default
 /// of 10 seconds a few jobs a second keep all threads of the largest burst alive, and the allocator
 /// retains several MiB for each.
 const THREAD_KEEP_ALIVE: Duration = Duration::from_millis(300);
@@ -184,7 +186,7 @@ pub(crate) fn runtime() -> anyhow::Result<Runtime> {
     start_runtime(Builder::new_multi_thread(), "blockraft")
 }
 
-/// Starts the runtime of a node that is its whole cluster. It has one worker thread, so that a
+/// Starts the async runtime of a single-member cluster. It has one worker thread, so that a
 /// request passes from task to task without a context switch. Members of a larger cluster need
 /// more, or a slow disk would delay their heartbeats (decision 0025).
 pub(crate) fn standalone_runtime() -> anyhow::Result<Runtime> {
@@ -215,10 +217,10 @@ fn node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
         "--development cannot be combined with --follow, because a following node has no test methods: remove --development"
     );
     // A replica needs no peers.
-    let is_alone = args.raft_addr.is_none() && args.members.is_none();
-    if is_alone && args.follow.is_on() && !blockraft_storage::has_chain(&datadir) {
+    let is_standalone = args.raft_addr.is_none() && args.members.is_none();
+    if is_standalone && args.follow.is_on() && !blockraft_storage::has_chain(&datadir) {
         args.node_id.get_or_insert(1);
-    } else if is_alone && args.node_id.is_none() {
+    } else if is_standalone && args.node_id.is_none() {
         args.node_id = sole_member(&datadir, args.follow.is_on())?;
     }
     if let Some(genesis) = &args.genesis {
@@ -231,11 +233,10 @@ fn node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
             }
             prepared => prepared.map(drop),
         };
-        if let Err(error) =
-            genesis_stamp::prepare_once(&datadir, genesis, (node_id, &name), prepare)
+        if let Err(error) = genesis_stamp::prepare_once(&datadir, genesis, node_id, &name, prepare)
         {
             follow.transitions =
-                init::accept_added_transitions(&datadir, genesis, (node_id, &name), error)?;
+                init::accept_added_transitions(&datadir, genesis, node_id, &name, error)?;
         }
     }
     if is_development {
@@ -245,20 +246,23 @@ fn node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
     let submission = args.submission()?;
     let upstream =
         args.upstream.has_url().then(|| args.upstream.connect(Some(rpc_addr))).transpose()?;
-    if let Some((_, named)) = &upstream
+    if let Some((_, requested_block)) = &upstream
         && let Some(genesis) = blockraft_storage::read_genesis(&datadir)?
     {
         warn_of_replays(&genesis, rpc_addr);
         let number = genesis.header.number;
         let first = genesis.options.fork.as_ref().and_then(|forked| forked.first_number);
         anyhow::ensure!(
-            named.is_none_or(|named| named == number || Some(named) == first),
+            requested_block.is_none_or(
+                |requested_block| requested_block == number || Some(requested_block) == first
+            ),
             "this chain was forked at block {number}: remove @BLOCK from --fork-url"
         );
     }
-    let alone = if is_alone { sole_member(&datadir, args.follow.is_on())? } else { None };
+    let standalone_id =
+        if is_standalone { sole_member(&datadir, args.follow.is_on())? } else { None };
     let engine_api = engine_api::config(&args.authrpc, &datadir)?;
-    let (raft_addr, members) = match alone {
+    let (raft_addr, members) = match standalone_id {
         Some(id) => {
             let engine_addr = engine_api.as_ref().map_or(rpc_addr, |engine| engine.listen);
             let raft_addr = ports::any_free(&[rpc_addr.port(), engine_addr.port()])?;
@@ -276,23 +280,24 @@ fn node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
         );
     }
     for (index, member) in members.iter().enumerate() {
-        let is_twice = members[..index].iter().any(|earlier| earlier.id == member.id);
+        let is_duplicate = members[..index].iter().any(|earlier| earlier.id == member.id);
         anyhow::ensure!(
-            !is_twice,
+            !is_duplicate,
             "--members names node {} twice: give each member a unique id",
             member.id
         );
     }
-    let by_number = |m: MemberArg| (m.id, Member { raft_addr: m.raft_addr, rpc_addr: m.rpc_addr });
-    let defaults = RaftOptions::new(raft_addr, members.into_iter().map(by_number).collect());
+    let to_member_entry =
+        |m: MemberArg| (m.id, Member { raft_addr: m.raft_addr, rpc_addr: m.rpc_addr });
+    let defaults = RaftOptions::new(raft_addr, members.into_iter().map(to_member_entry).collect());
     Ok(NodeConfig {
         node_id: args.node_id,
         raft: RaftOptions {
             security: args.raft_tls.security()?,
-            peers: args.peers.into_iter().flatten().map(by_number).collect(),
+            peers: args.peers.into_iter().flatten().map(to_member_entry).collect(),
             bootstrap: args.bootstrap.unwrap_or(true),
-            // A devnet's nodes are known to each other alone.
-            is_standalone: args.exit_with_parent || alone.is_some(),
+            // A devnet's nodes are known only to each other.
+            is_standalone: args.exit_with_parent || standalone_id.is_some(),
             heartbeat_ms: args.raft_heartbeat_ms.unwrap_or(defaults.heartbeat_ms),
             election_ms: args.raft_election_ms.unwrap_or(defaults.election_ms),
             snapshot_entry_interval: args
@@ -327,7 +332,7 @@ fn node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
             is_temporary: false,
         },
         blocks: BlocksOptions {
-            block_time_ms: args.block_time.map(|t| t.0),
+            block_time_ms: args.block_time.map(|block_time| block_time.0),
             fee_recipient: args.fee_recipient,
             threads: Some(processors::threads(args.threads.map(usize::from))),
             distribution: args.distribution.unwrap_or_default().into(),
@@ -351,16 +356,16 @@ fn history(args: &NodeArgs) -> anyhow::Result<History> {
     History::within(args.history, args.blocks, default)
 }
 
-/// The identity of a directory with an imported or followed chain, which can be served without
-/// peers.
+/// Returns the node id of a data directory whose imported or followed chain can be served without
+/// peers, and `None` for any other directory.
 fn sole_member(datadir: &Path, has_upstream: bool) -> anyhow::Result<Option<u64>> {
     if !blockraft_storage::has_chain(datadir) {
         return Ok(None);
     }
     let store = datadir::open(datadir, StoreOptions::default())?;
     let is_foreign = has_upstream || !store.settings().record().source.is_unrecorded();
-    let is_alone = is_read_only(&store) || (is_foreign && has_no_peers(&store)?);
-    Ok(is_alone.then(|| node_number(store.identity().node_id)))
+    let is_standalone = is_read_only(&store) || (is_foreign && has_no_peers(&store)?);
+    Ok(is_standalone.then(|| node_number(store.identity().node_id)))
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use crate::{
 use blockraft_primitives::{ClusterGenesis, ClusterOptions};
 use std::path::Path;
 
-/// Returns the genesis as that of a development chain. Block 0 and the cluster id do not change.
+/// Marks a genesis as that of a development chain. Block 0 and the cluster id do not change.
 pub(super) fn genesis(given: ClusterGenesis) -> anyhow::Result<ClusterGenesis> {
     let mut genesis = given.to_genesis();
     let options = ClusterOptions { development: true, ..given.options };

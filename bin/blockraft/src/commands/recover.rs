@@ -50,14 +50,14 @@ pub(crate) fn run(args: &RecoverArgs, format: OutputFormat) -> anyhow::Result<Ex
         record_cluster_name(datadir, name)?;
         recovery.complete(datadir, &maintenance)?;
     }
-    let last = survivor.last;
+    let last_entry = survivor.last;
     let block = maintenance.head().number;
     let members: BTreeSet<u64> = survivor.members.into_keys().map(node_number).collect();
     match format {
         OutputFormat::Json => output::print_json(&serde_json::json!({
             "nodeId": id,
             "members": members,
-            "lastLogEntry": { "term": last.term, "index": last.index },
+            "lastLogEntry": { "term": last_entry.term, "index": last_entry.index },
             "blockOnDisk": block,
             "isAlone": *force_new_cluster || *accept_log_loss,
             "hasLostEntries": has_lost_log,
@@ -67,8 +67,8 @@ pub(crate) fn run(args: &RecoverArgs, format: OutputFormat) -> anyhow::Result<Ex
             "Node            {id}, of the members {members:?}\n\
              Last log entry  term {}, index {}\n\
              Block on disk   {block}\n\n{}{}",
-            last.term,
-            last.index,
+            last_entry.term,
+            last_entry.index,
             if is_complete {
                 "This recovery was already complete. Nothing was changed.\n"
             } else {
@@ -80,7 +80,7 @@ pub(crate) fn run(args: &RecoverArgs, format: OutputFormat) -> anyhow::Result<Ex
     Ok(ExitCode::SUCCESS)
 }
 
-/// The next steps for the operator.
+/// Formats the next steps for the operator after `blockraft recover`.
 fn next(args: &RecoverArgs, is_only_log_lost: bool) -> String {
     let datadir = output::shell_word(&args.datadir);
     match args.cluster_name.as_ref().filter(|_| args.force_new_cluster) {

@@ -1,10 +1,12 @@
-//! `blockraft replay`: real blocks on their pre-states, by the serial loop and by the block engine.
+//! `blockraft replay`: executes recorded blocks on their pre-states, and compares the parallel
+//! block engine with the serial executor. A *pack* is a folder of such blocks.
 //!
-//! The engine runs on the members of a cluster (`cluster.rs`), or on executors that are simulated
+//! The engine runs on the members of a cluster, or on executors that are simulated
 //! in this process. Each executor sees the parent state and its own share of the block, and sends
 //! its outcomes to the leader as bytes. Simulated executors run sequentially, so that each has the
 //! whole machine. A block's time is that of the slowest share plus the leader's subsequent work.
 
+mod archive;
 mod blocks;
 mod chain;
 mod cluster;
@@ -44,7 +46,7 @@ use std::{
 };
 use tempfile::TempDir;
 
-/// Stack of a thread that executes transactions.
+/// Stack size of a thread that executes transactions.
 const STACK_BYTES: usize = 64 << 20;
 
 /// The folder for fetched blocks when `--pack` is absent.
@@ -63,7 +65,7 @@ pub(crate) fn run(args: &ReplayArgs, format: OutputFormat) -> anyhow::Result<Exi
         );
     }
     let given = args.genesis.as_deref().map(read_config).transpose()?;
-    // Unpacked archives last as long as this list.
+    // The folders of unpacked archives are deleted when this list is dropped.
     let mut unpacked = Vec::new();
     let (folders, config) = match args.generate {
         Some(_) => (Vec::new(), mix::config(args.hardfork.unwrap_or(Hardfork::DEFAULT))?),
@@ -78,7 +80,7 @@ pub(crate) fn run(args: &ReplayArgs, format: OutputFormat) -> anyhow::Result<Exi
             (folders, chain::with_forks(&config, &args.forks)?)
         }
     };
-    let set = set_of(args, config)?;
+    let replayer = set_of(args, config)?;
     let mut reports = Vec::new();
     let mut add = |report: BlockReport| {
         if format == OutputFormat::Text {
@@ -89,23 +91,23 @@ pub(crate) fn run(args: &ReplayArgs, format: OutputFormat) -> anyhow::Result<Exi
         }
         reports.push(report);
     };
-    let mut library = blocks::Library::default();
+    let mut pack_reader = blocks::Library::default();
     for folder in &folders {
-        add(match library.load(folder, &set.spec) {
-            Ok(block) => set.replay(folder, &block)?,
+        add(match pack_reader.load(folder, &replayer.spec) {
+            Ok(block) => replayer.replay(folder, &block)?,
             Err(error) => BlockReport::unreadable(folder, &error),
         });
     }
     if let Some(count) = args.generate {
-        let mut mix = Mix::new(&set.spec, args.pack.as_deref())?;
+        let mut generated = Mix::new(&replayer.spec, args.pack.as_deref())?;
         for _ in 0..count {
-            add(set.replay(Path::new("generated"), &mix.next_block()?)?);
+            add(replayer.replay(Path::new("generated"), &generated.next_block()?)?);
         }
         if let Some(pack) = &args.pack {
             print_pack_hint(pack);
         }
     }
-    let failed = finish(&set, &reports, args, format)?;
+    let failed = finish(&replayer, &reports, args, format)?;
     Ok(if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
@@ -129,14 +131,15 @@ fn set_of(args: &ReplayArgs, config: ChainConfig) -> anyhow::Result<Set> {
     })
 }
 
-/// Prints the sums and writes the page. Returns the number of blocks that have not passed.
+/// Prints the totals and, if requested, writes the HTML report. Returns the number of blocks that
+/// have not passed.
 fn finish(
-    set: &Set,
+    replayer: &Set,
     reports: &[BlockReport],
     args: &ReplayArgs,
     format: OutputFormat,
 ) -> anyhow::Result<usize> {
-    let total = Total::of(reports, set.executors, set.repeats);
+    let total = Total::of(reports, replayer.executors, replayer.repeats);
     let passed = reports.iter().filter(|report| report.status == Status::Passed).count();
     let failed = reports.len() - passed;
     match format {
@@ -147,7 +150,7 @@ fn finish(
         OutputFormat::Json => {
             let result = json!({
                 "executors": total.share_per_executor.len(),
-                "threads": set.cluster.is_none().then_some(set.threads),
+                "threads": replayer.cluster.is_none().then_some(replayer.threads),
                 "state": "warm",
                 "blocks": reports,
                 "total": total,
@@ -158,15 +161,16 @@ fn finish(
         }
     }
     if let Some(file) = &args.page {
-        let origin = page::Origin::now(set, args.generate.is_some());
-        output_file::write(file, page::html(&origin, reports, &total))
+        let environment = page::Origin::now(replayer, args.generate.is_some());
+        output_file::write(file, page::html(&environment, reports, &total))
             .with_context(|| format!("cannot write {}", file.display()))?;
         output::progress(&format!("wrote the report page to {}", file.display()));
     }
     Ok(failed)
 }
 
-/// Fetches the blocks of the arguments, and returns their folders and their chain's rules.
+/// Downloads the requested blocks into a pack, and returns their folders and the chain
+/// configuration.
 async fn fetch_pack(
     args: &ReplayArgs,
     given: Option<ChainConfig>,
@@ -182,7 +186,7 @@ async fn fetch_pack(
         "--rpc-url does not accept @BLOCK: select the blocks with --from and --to"
     );
     let chain_id = upstream.request::<U64>("eth_chainId", json!([])).await?.to();
-    // With several URLs, each must have the chain of the one that has responded.
+    // With several URLs, all must serve the chain id of the one that responded.
     let upstream = match args.rpc_url.len() {
         1 => upstream,
         _ => Arc::new(upstream.pinned(Anchor { chain_id, block: None })),
@@ -203,7 +207,7 @@ async fn fetch_pack(
     );
     ensure!(from <= to, "--from {from} must not be greater than --to {to}");
     let pack = args.pack.as_deref().unwrap_or_else(|| Path::new(DEFAULT_PACK));
-    let config = fetch::chain_config((&upstream, chain_id), pack, given, from..=to).await?;
+    let config = fetch::chain_config(&upstream, chain_id, pack, given, from..=to).await?;
     let config = chain::with_forks(&config, &args.forks)?;
     let fetcher =
         fetch::Fetcher::new(upstream, pack.to_owned(), chain::spec(config.clone())?, args.source);
@@ -219,11 +223,12 @@ fn print_pack_hint(pack: &Path) {
     ));
 }
 
-/// Returns the folders of these packs. Archives are unpacked into temporary ones.
+/// Returns the folder of each pack of recorded blocks. Archives are unpacked into temporary
+/// folders, which are added to `unpacked`.
 fn open_packs(packs: &[PathBuf], unpacked: &mut Vec<TempDir>) -> anyhow::Result<Vec<PathBuf>> {
     let mut folders = packs.to_vec();
     for folder in folders.iter_mut().filter(|pack| !pack.is_dir()) {
-        let temporary = pack::unpack(folder).with_context(|| folder.display().to_string())?;
+        let temporary = archive::unpack(folder).with_context(|| folder.display().to_string())?;
         *folder = temporary.path().to_owned();
         unpacked.push(temporary);
     }

@@ -1,4 +1,5 @@
-//! `blockraft db retired list|save|remove`: the chains that a member has set aside.
+//! `blockraft db retired list|save|remove`: manages retired chains, which a member has replaced but
+//! not deleted.
 
 use crate::{
     cli::{DbRetiredArgs, RetiredCommand},
@@ -19,7 +20,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use std::{fs::File, io, path::Path};
 
-/// One entry of the list.
+/// One row in the output of `blockraft db retired list`.
 #[derive(Serialize)]
 struct Row<'a> {
     #[serde(flatten)]
@@ -145,7 +146,8 @@ fn save(entry: &Retired, file: &Path) -> anyhow::Result<(Value, String)> {
     Ok((result, text))
 }
 
-/// Replaces the advice for a wrong root, which assumes that other members have the same chain.
+/// Rewords a state root mismatch for a retired chain, because the usual advice assumes that other
+/// members have the same chain.
 fn explain(error: NodeError, generation: &Path) -> anyhow::Error {
     match error {
         NodeError::Transfer(TransferError::Storage(StorageError::BackupRoot { block, .. })) => {

@@ -1,11 +1,11 @@
-//! `blockraft host-scripts`: the process in which a node has tracers in JavaScript run.
+//! `blockraft host-scripts`: the child process that runs a node's JavaScript tracers.
 
 use blockraft_primitives::limits::{RPC_TRACE_TIMEOUT_MS, SCRIPT_MEMORY_BYTES_MAX};
 use blockraft_rpc::SCRIPT_SECONDS_VARIABLE;
 use nix::sys::resource::{Resource, setrlimit};
 use std::{io, path::PathBuf, process::ExitCode};
 
-/// Whether the system has `/proc`, and a limit of memory that can be relied on.
+/// Whether the system has `/proc`, and a reliable memory limit.
 const IS_LINUX: bool = cfg!(all(target_os = "linux", not(portable)));
 
 /// Returns the path of the running executable. On Linux it stays valid after the file is replaced.
@@ -16,12 +16,12 @@ pub(crate) fn program() -> Option<PathBuf> {
 
 /// Sets the resource limits of this process, then runs the scripts that arrive on standard input.
 pub(crate) fn run() -> anyhow::Result<ExitCode> {
-    let limit = |resource, most| setrlimit(resource, most, most);
+    let limit = |resource, value| setrlimit(resource, value, value);
     let seconds = std::env::var(SCRIPT_SECONDS_VARIABLE).ok().and_then(|text| text.parse().ok());
     limit(Resource::RLIMIT_CPU, seconds.unwrap_or(RPC_TRACE_TIMEOUT_MS / 1000))?;
     limit(Resource::RLIMIT_CORE, 0)?;
-    // macOS refuses a limit below what the process has mapped. Processor time alone bounds a script
-    // there.
+    // macOS refuses a limit below what the process has mapped. There, only the CPU time limit
+    // bounds a script.
     let memory = limit(Resource::RLIMIT_DATA, SCRIPT_MEMORY_BYTES_MAX);
     if IS_LINUX {
         memory?;

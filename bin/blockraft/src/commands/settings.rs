@@ -38,8 +38,8 @@ pub(crate) fn run(command: SettingsCommand, format: OutputFormat) -> anyhow::Res
     Ok(ExitCode::SUCCESS)
 }
 
-/// Warns of new lists that lock every account out, and of the factories that a list of deployers
-/// does not cover.
+/// Warns if a new allowlist locks every account out, and that a deployer allowlist does not cover
+/// factory contracts.
 pub(super) fn warn_of_allowlists(Allowlists { senders, deployers }: &Allowlists) {
     for (name, list, action) in [("senders", senders, "send"), ("deployers", deployers, "deploy")] {
         if list.as_ref().is_some_and(Allowlist::is_empty) {
@@ -83,7 +83,8 @@ fn write_settings(out: &mut String, settings: &ClusterSettings) -> std::fmt::Res
         senders: _,
         deployers: _,
     } = set;
-    let (genesis, flag) = ("genesis file", |flag| format!("genesis file, or the leader's {flag}"));
+    let genesis = "genesis file";
+    let flag = |flag| format!("genesis file, or the leader's {flag}");
     let rows = [
         ("gas limit", settings.gas_limit.to_string(), gas_limit.is_some(), genesis.to_owned()),
         (
@@ -120,8 +121,8 @@ fn write_settings(out: &mut String, settings: &ClusterSettings) -> std::fmt::Res
         ),
     ];
     writeln!(out, "From block {} on", settings.next_block)?;
-    for (name, value, is_set, otherwise) in rows {
-        let source = if is_set { "set" } else { &otherwise };
+    for (name, value, is_set, default_source) in rows {
+        let source = if is_set { "set" } else { &default_source };
         writeln!(out, "  {name:<20}  {value:<42}  {source}")?;
     }
     if settings.free_gas {
@@ -130,20 +131,22 @@ fn write_settings(out: &mut String, settings: &ClusterSettings) -> std::fmt::Res
     }
     write_allowlist(out, "senders", settings.allowlists.senders.as_ref())?;
     write_allowlist(out, "deployers", settings.allowlists.deployers.as_ref())?;
-    // Omit the forks that are active from genesis.
-    for (key, at) in settings.forks.iter().filter(|(_, at)| **at > 0) {
+    // Omit the hardforks that are active from genesis.
+    for (key, activation) in settings.forks.iter().filter(|(_, activation)| **activation > 0) {
         let source = if forks.contains_key(key) { "set" } else { genesis };
-        let date = i64::try_from(*at).ok().and_then(|at| ASN1Time::from_timestamp(at).ok());
-        let at = match date.filter(|_| key.ends_with("Time")) {
-            Some(date) => format!("{at} ({date})"),
-            None => at.to_string(),
+        let date = i64::try_from(*activation)
+            .ok()
+            .and_then(|activation| ASN1Time::from_timestamp(activation).ok());
+        let activation = match date.filter(|_| key.ends_with("Time")) {
+            Some(date) => format!("{activation} ({date})"),
+            None => activation.to_string(),
         };
-        writeln!(out, "  {key:<20}  {at:<42}  {source}")?;
+        writeln!(out, "  {key:<20}  {activation:<42}  {source}")?;
     }
-    for (fork, blobs) in blob_schedule {
+    for (hardfork, blobs) in blob_schedule {
         let BlobLimits { target, max, base_fee_update_fraction } = blobs;
         let value = format!("{target} of {max}, fraction {base_fee_update_fraction}");
-        writeln!(out, "  {:<20}  {value:<42}  set", format!("blobs of {fork}"))?;
+        writeln!(out, "  {:<20}  {value:<42}  set", format!("blobs of {hardfork}"))?;
     }
     if settings.awaits_take_over {
         writeln!(
@@ -214,7 +217,7 @@ fn empty_block_time(ms: u64) -> String {
     }
 }
 
-/// The values that a change has.
+/// Formats the names and new values of the settings that a change sets.
 fn values(change: &SettingsChange) -> String {
     let change = SettingsChange { from_block: None, ..change.clone() };
     let values = serde_json::to_value(change).expect("settings are plain data");

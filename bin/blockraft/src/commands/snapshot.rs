@@ -1,5 +1,5 @@
-//! `blockraft snapshot save|verify|restore`: backups of a running chain, and a cluster that begins
-//! with one.
+//! `blockraft snapshot save|verify|restore`: saves and verifies backups of a chain, and starts a
+//! new cluster from one.
 
 use crate::{
     cli::{MemberArg, SnapshotCommand, SnapshotRestoreArgs},
@@ -27,7 +27,7 @@ const STANDARD_OUTPUT: &str = "standard output";
 
 pub(crate) fn run(command: SnapshotCommand, format: OutputFormat) -> anyhow::Result<ExitCode> {
     let mut print: fn(&str) = output::print;
-    let (done, text) = match command {
+    let (result, text) = match command {
         SnapshotCommand::Save { file, incremental, node } => {
             if is_standard_output(&file) {
                 print = output::progress;
@@ -38,7 +38,7 @@ pub(crate) fn run(command: SnapshotCommand, format: OutputFormat) -> anyhow::Res
         SnapshotCommand::Restore(args) => restore(args)?,
     };
     match format {
-        OutputFormat::Json => print(&serde_json::to_string_pretty(&done)?),
+        OutputFormat::Json => print(&serde_json::to_string_pretty(&result)?),
         OutputFormat::Text => print(&text),
     }
     Ok(ExitCode::SUCCESS)
@@ -66,7 +66,7 @@ fn save(file: &Path, is_incremental: bool, datadir: &Path) -> anyhow::Result<(Va
     let mut node = NodeSource::connect(datadir)?;
     let saved = if is_stream {
         let mut stdout = BufWriter::new(io::stdout().lock());
-        backup::save_to_stream(&mut node, (&mut stdout, name), &mut progress)
+        backup::save_to_stream(&mut node, &mut stdout, name, &mut progress)
     } else if is_folder {
         backup::save_to_folder(&mut node, file, &mut progress)
     } else {
@@ -77,7 +77,7 @@ fn save(file: &Path, is_incremental: bool, datadir: &Path) -> anyhow::Result<(Va
     if is_stream {
         output_file::sync_stdout().with_context(|| format!("cannot write {STANDARD_OUTPUT}"))?;
     }
-    let done = json!({ "file": file, "block": block, "firstBlock": first_block, "bytes": bytes });
+    let result = json!({ "file": file, "block": block, "firstBlock": first_block, "bytes": bytes });
     let number = node_number(blockraft_storage::read_identity(datadir)?.node_id);
     let text = format!(
         "{} has {}, {bytes} bytes were written\n\n\
@@ -88,7 +88,7 @@ fn save(file: &Path, is_incremental: bool, datadir: &Path) -> anyhow::Result<(Va
         describe_blocks((!has_all_blocks).then_some(first_block), block),
         if is_stream { "FILE".to_owned() } else { shell_word(file) },
     );
-    Ok((done, text))
+    Ok((result, text))
 }
 
 fn verify(file: &Path, genesis: Option<&Path>) -> anyhow::Result<(Value, String)> {
@@ -99,7 +99,7 @@ fn verify(file: &Path, genesis: Option<&Path>) -> anyhow::Result<(Value, String)
     let Verified {
         genesis: genesis_hash, first_block, head: (block, hash), state_root_block, ..
     } = verified.with_context(|| format!("the verification of {} failed", name.display()))?;
-    let done = json!({
+    let result = json!({
         "file": file,
         "block": block,
         "blockHash": hash,
@@ -126,7 +126,7 @@ fn verify(file: &Path, genesis: Option<&Path>) -> anyhow::Result<(Value, String)
         text +=
             "\nit was saved by an earlier release and has no genesis: a restore needs --genesis";
     }
-    Ok((done, text))
+    Ok((result, text))
 }
 
 fn restore(args: SnapshotRestoreArgs) -> anyhow::Result<(Value, String)> {
@@ -155,7 +155,7 @@ fn restore(args: SnapshotRestoreArgs) -> anyhow::Result<(Value, String)> {
     init::record_cluster_name(&datadir, &cluster_name)?;
     let lacks_blocks = first_block > genesis.header.number;
     let first_block = first_block.max(genesis.header.number + 1);
-    let done = json!({ "datadir": datadir, "block": block, "firstBlock": first_block, "wasComplete": was_complete });
+    let result = json!({ "datadir": datadir, "block": block, "firstBlock": first_block, "wasComplete": was_complete });
     let text = format!(
         "{} {} {}\n\n\
          next: blockraft node --datadir {} {addresses}\n\
@@ -166,7 +166,7 @@ fn restore(args: SnapshotRestoreArgs) -> anyhow::Result<(Value, String)> {
         describe_blocks(lacks_blocks.then_some(first_block), block),
         shell_word(&datadir),
     );
-    Ok((done, text))
+    Ok((result, text))
 }
 
 /// Opens a backup, and returns it with its name for messages.
@@ -190,26 +190,26 @@ fn choose_genesis(
 ) -> anyhow::Result<Option<ClusterGenesis>> {
     let Some(file) = file else { return Ok(backup.genesis().cloned()) };
     let given = init::read_genesis(file)?;
-    let Some(own) = backup.genesis() else { return Ok(Some(given)) };
+    let Some(embedded) = backup.genesis() else { return Ok(Some(given)) };
     let given =
-        given.of_first_release().filter(|first| first.hash() == own.hash()).unwrap_or(given);
+        given.of_first_release().filter(|first| first.hash() == embedded.hash()).unwrap_or(given);
     let mismatch = format!(
         "{} is not the genesis of this backup (without --genesis, the backup's own is used)",
         file.display()
     );
-    backup::check_rules(own, &given).context(mismatch.clone())?;
-    let got = own.hash();
+    backup::check_rules(embedded, &given).context(mismatch.clone())?;
+    let got = embedded.hash();
     let expected = given.hash();
     anyhow::ensure!(
         got == expected,
         "{mismatch}: the backup has genesis hash {got}, not {expected}"
     );
-    for difference in own.differences(&given) {
+    for difference in embedded.differences(&given) {
         output::progress(&format!("warning: the backup has {difference} as in {}", file.display()));
     }
     // New members derive the cluster id from the given file.
-    let has_same_id = init::cluster_id(own, "") == init::cluster_id(&given, "");
-    Ok(Some(if has_same_id { own.clone() } else { given }))
+    let has_same_id = init::cluster_id(embedded, "") == init::cluster_id(&given, "");
+    Ok(Some(if has_same_id { embedded.clone() } else { given }))
 }
 
 /// Describes a chain that ends at `last`, and begins at `first` if older blocks are missing.

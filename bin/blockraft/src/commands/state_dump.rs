@@ -1,4 +1,5 @@
-//! The files of a chain that begins with the state after a block.
+//! Reads the state dump and block header from which `blockraft init` starts a chain at a later
+//! block.
 
 use crate::system::{compression::decompressed, output};
 use alloy_consensus::Header;
@@ -9,10 +10,11 @@ use serde::Deserialize;
 use serde_json::Value;
 use std::{fs, io, path::Path};
 
-/// Bytes of a dump between two lines of progress.
+/// Number of bytes of a state dump read between two progress lines.
 const PROGRESS_BYTES: u64 = 256 << 20;
 
-/// Returns the chain with these rules that begins with a dump's state, after the block of a header.
+/// Returns a genesis with the configuration of `rules`, which starts at the block in the file
+/// `header` with the state in the file `dump`.
 pub(super) fn read(
     rules: ClusterGenesis,
     dump: &Path,
@@ -34,7 +36,8 @@ pub(super) fn read(
         .with_context(|| dump.display().to_string())
 }
 
-/// Reads RLP, its hexadecimal, or JSON, each with or without a node's envelope.
+/// Parses a block header from binary RLP, hexadecimal RLP or JSON. The last two may be wrapped in a
+/// JSON-RPC response.
 fn parse_header(spec: &ChainSpec, bytes: &[u8]) -> anyhow::Result<Header> {
     if let Ok(header) = alloy_rlp::decode_exact(bytes) {
         return Ok(header);
@@ -52,17 +55,17 @@ fn parse_header(spec: &ChainSpec, bytes: &[u8]) -> anyhow::Result<Header> {
         return Ok(alloy_rlp::decode_exact(hex::decode(digits)?)?);
     }
     let header = Header::deserialize(&json)?;
-    if let Ok(named) = B256::deserialize(&json["hash"]) {
+    if let Ok(stated_hash) = B256::deserialize(&json["hash"]) {
         let got = spec.hash_header(&header);
         ensure!(
-            got == named,
-            "the header's fields hash to {got}, not {named}: it is not a header of the chain that the genesis file describes"
+            got == stated_hash,
+            "the header's fields hash to {got}, not {stated_hash}: it is not a header of the chain that the genesis file describes"
         );
     }
     Ok(header)
 }
 
-/// Reports how much has been read.
+/// A reader that periodically prints how many bytes it has read.
 struct Counted {
     bytes: Box<dyn io::Read>,
     count: u64,

@@ -1,4 +1,4 @@
-//! `blockraft status`: members, leader, term, heights and lag, as one node sees them.
+//! `blockraft status`: prints members, leader, term, heights and lag, as one node sees them.
 
 use crate::{
     cli::StatusArgs,
@@ -77,7 +77,7 @@ async fn report(
     })
 }
 
-/// Marks the members that the node cannot reach. Only a leader's status says so by itself.
+/// Marks the members that the node cannot reach. Only a leader's status already includes this.
 async fn add_liveness(node: &Endpoint, cluster: &mut ClusterStatus) {
     if cluster.members.iter().all(|member| member.answers.is_some() || member.id == cluster.node_id)
     {
@@ -166,7 +166,7 @@ fn write_table(out: &mut String, status: &NodeStatus) -> std::fmt::Result {
     Ok(())
 }
 
-/// A line for each member.
+/// Writes a table with each member's id, role, addresses and lag.
 pub(crate) fn write_members(out: &mut String, cluster: &ClusterStatus) -> std::fmt::Result {
     let titles = format!("{:>4}  {:<8}  {:<21}  {:<21}  lag", "id", "role", "raft", "rpc");
     writeln!(out, "{}", styled(&titles, dim))?;
@@ -177,7 +177,7 @@ pub(crate) fn write_members(out: &mut String, cluster: &ClusterStatus) -> std::f
             (false, true) => "follower".to_owned(),
             (false, false) => "learner ".to_owned(),
         };
-        // Only the leader knows how far the others are.
+        // Only the leader knows the other members' replication progress.
         let lag = member.matched.map_or_else(
             || "-".to_owned(),
             |matched| cluster.last_log_index.saturating_sub(matched).to_string(),
@@ -195,14 +195,14 @@ pub(crate) fn write_members(out: &mut String, cluster: &ClusterStatus) -> std::f
             ),
             None => String::new(),
         };
-        let silence = match member.answers {
+        let unreachable_note = match member.answers {
             Some(false) if member.voter => styled(", no answer", alarm),
             Some(false) => styled(", no answer, has no vote", alarm),
             Some(true) | None => String::new(),
         };
         writeln!(
             out,
-            "{:>4}  {role}  {:<21}  {:<21}  {lag}{silence}{transfer}",
+            "{:>4}  {role}  {:<21}  {:<21}  {lag}{unreachable_note}{transfer}",
             member.id,
             printable(&member.raft_addr),
             printable(&member.rpc_addr)

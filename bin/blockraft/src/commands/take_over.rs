@@ -1,4 +1,5 @@
-//! `blockraft take-over`: makes the blocks above the head the cluster's own.
+//! `blockraft take-over`: makes the cluster produce the blocks of an imported or followed chain
+//! from its head on.
 
 mod stopped;
 

@@ -1,4 +1,5 @@
-//! `blockraft top`: the cluster at work, in a terminal. Into a pipe it writes one picture.
+//! `blockraft top`: a live terminal dashboard of the cluster. If standard output is not a terminal,
+//! it prints a single frame.
 
 mod summary;
 mod view;
@@ -29,28 +30,29 @@ use tokio::time::timeout;
 
 /// The interval between polls of the cluster.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// How long a node may take to answer.
+/// How long a node may take to respond to a poll.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Blocks that are remembered for the picture.
+/// Maximum number of recent blocks that the dashboard retains.
 const BLOCK_COUNT_MAX: usize = 8 * TIMELINE_BLOCK_COUNT_MAX;
-/// Columns and rows of a picture in a pipe.
+/// Columns and rows of the frame that is printed if standard output is not a terminal.
 const PIPE_SIZE: (u16, u16) = (110, 36);
 
 pub(crate) fn run(args: &TopArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
     let runtime = runtime()?;
-    let mut watched = WatchState { cacert: args.cacert.clone(), ..WatchState::new(&args.rpc) };
+    let mut state = WatchState { cacert: args.cacert.clone(), ..WatchState::new(&args.rpc) };
     // An invalid address or --cacert is not a failure of the node.
-    watched.endpoint()?;
-    runtime.block_on(watched.ask()).map_err(|error| request_error(error, &args.rpc))?;
+    state.endpoint()?;
+    runtime.block_on(state.ask()).map_err(|error| request_error(error, &args.rpc))?;
     if format == OutputFormat::Json {
-        output::print_json(&watched.report);
+        output::print_json(&state.report);
     } else if io::stdout().is_terminal() {
         let mut terminal = ratatui::try_init().context("cannot initialise the terminal")?;
-        let ended = watch(&mut terminal, &mut watched, &runtime);
+        let result = watch(&mut terminal, &mut state, &runtime);
         ratatui::restore();
-        ended?;
+        result?;
     } else {
-        output::print(&picture(&watched, PIPE_SIZE)?);
+        let (width, height) = PIPE_SIZE;
+        output::print(&picture(&state, width, height)?);
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -58,7 +60,7 @@ pub(crate) fn run(args: &TopArgs, format: OutputFormat) -> anyhow::Result<ExitCo
 /// The last known state of the cluster, and the node that reports it.
 #[derive(Debug)]
 struct WatchState {
-    /// The address of `--rpc`.
+    /// The address that the user gave with `--rpc`.
     home: String,
     /// The RPC address that is currently polled.
     rpc: String,
@@ -91,10 +93,10 @@ impl WatchState {
         let mut node = self.endpoint()?;
         timeout(ANSWER_TIMEOUT, node.detect_tls()).await?;
         let client = node.client(ANSWER_TIMEOUT)?;
-        let known = self.report.blocks.last().map_or(0, |block| block.sequence);
-        let mut report = client.cluster_report(Some(Quantity(known))).await?;
-        if known > 0 && report.node_id != self.report.node_id {
-            // A cluster address has failed over, and each node counts its blocks for itself.
+        let last_sequence = self.report.blocks.last().map_or(0, |block| block.sequence);
+        let mut report = client.cluster_report(Some(Quantity(last_sequence))).await?;
+        if last_sequence > 0 && report.node_id != self.report.node_id {
+            // A cluster address has failed over, and block sequence numbers are local to each node.
             self.report.blocks.clear();
             report = client.cluster_report(None).await?;
         }
@@ -126,7 +128,7 @@ impl WatchState {
         let Err(error) = self.ask().await else { return };
         self.lost = Some(format!("{} does not respond: {error:#}", redacted(&self.rpc)));
         self.rpc = self.next_address();
-        // Each node counts its blocks for itself.
+        // Block sequence numbers are local to each node.
         self.report.blocks.clear();
     }
 
@@ -149,16 +151,16 @@ impl WatchState {
 /// Redraws the screen until the user presses a key to quit.
 fn watch(
     terminal: &mut ratatui::DefaultTerminal,
-    watched: &mut WatchState,
+    state: &mut WatchState,
     runtime: &tokio::runtime::Runtime,
 ) -> anyhow::Result<()> {
-    let mut asked_at = now();
+    let mut polled_at = now();
     loop {
         terminal
-            .draw(|frame| view::draw(frame, watched))
+            .draw(|frame| view::draw(frame, state))
             .context("cannot draw the dashboard in the terminal")?;
-        let rest = INTERVAL.saturating_sub(asked_at.elapsed());
-        if event::poll(rest).context("cannot read keyboard input")? {
+        let until_next_poll = INTERVAL.saturating_sub(polled_at.elapsed());
+        if event::poll(until_next_poll).context("cannot read keyboard input")? {
             if let Event::Key(key) = event::read()?
                 && key.kind == KeyEventKind::Press
                 && (matches!(key.code, KeyCode::Char('q') | KeyCode::Esc)
@@ -168,8 +170,8 @@ fn watch(
             }
             continue;
         }
-        asked_at = now();
-        runtime.block_on(watched.follow());
+        polled_at = now();
+        runtime.block_on(state.follow());
     }
 }
 
@@ -178,10 +180,10 @@ fn now() -> Instant {
     Instant::now()
 }
 
-/// One picture as plain text.
-fn picture(watched: &WatchState, (width, height): (u16, u16)) -> anyhow::Result<String> {
+/// Renders one frame of the dashboard as plain text.
+fn picture(state: &WatchState, width: u16, height: u16) -> anyhow::Result<String> {
     let mut terminal = Terminal::new(TestBackend::new(width, height))?;
-    terminal.draw(|frame| view::draw(frame, watched))?;
+    terminal.draw(|frame| view::draw(frame, state))?;
     let buffer = terminal.backend().buffer();
     let rows = buffer.content().chunks(usize::from(width));
     let lines = rows.map(|row| row.iter().map(|cell| cell.symbol()).collect::<String>());
@@ -196,14 +198,14 @@ mod tests {
         BuildReport, ElectionReport, MemberReport, NodeReport, PartReport, StageReport,
     };
 
-    fn watched(silent: &[u64], leader: Option<u64>) -> WatchState {
+    fn watched(unreachable_ids: &[u64], leader: Option<u64>) -> WatchState {
         let member = |id: u64| {
             let mut node = NodeReport { memory_bytes: 200 << 20, ..NodeReport::default() };
             node.status.cluster.node_id = id;
             let stage = "execute".to_owned();
             node.stages = vec![StageReport { stage, count: 4, p50_us: 1500, p99_us: 22_000 }];
             let lag = (Some(id) != leader).then_some(2);
-            let node = (!silent.contains(&id)).then_some(node);
+            let node = (!unreachable_ids.contains(&id)).then_some(node);
             MemberReport { id, voter: true, lag, node, ..MemberReport::default() }
         };
         let block = |number: u64| BlockReport {
@@ -241,7 +243,7 @@ mod tests {
 
     #[test]
     fn top_command_shows_members_pipeline_stages_blocks_and_failover_time() {
-        let text = picture(&watched(&[1], Some(2)), (100, 30)).unwrap();
+        let text = picture(&watched(&[1], Some(2)), 100, 30).unwrap();
         for part in
             ["Node 1 is unreachable.", "leader", "node 1  unreachable", "1.5 ms", "22 ms", "803 ms"]
         {
@@ -255,7 +257,7 @@ mod tests {
         let part = |node_id| PartReport { node_id, transaction_count: 1234, ..Default::default() };
         let build = BuildReport { parts: (1..=5).map(part).collect(), ..Default::default() };
         watched.blocks.last_mut().unwrap().build = Some(build);
-        let text = picture(&watched, (80, 24)).unwrap();
+        let text = picture(&watched, 80, 24).unwrap();
         assert!(text.contains("node 1 → node 2, term 2: 803 ms without blocks"), "{text}");
         assert!((1..=5).all(|id| text.contains(&format!("{id}:1234"))), "{text}");
         assert!(text.contains("q quits") && text.contains("helped: transactions"), "{text}");
@@ -268,16 +270,16 @@ mod tests {
         report.members[1].node.as_mut().unwrap().status.block_number = 3;
         watched.update(report);
         assert_eq!(watched.blocks.iter().map(|block| block.number).collect::<Vec<_>>(), [1, 2, 3]);
-        assert!(picture(&watched, (80, 24)).unwrap().contains("block 3 "));
+        assert!(picture(&watched, 80, 24).unwrap().contains("block 3 "));
     }
 
     #[test]
     fn top_falls_back_to_the_given_address_when_members_are_unreachable() {
-        for (home, expected) in [
+        for (initial_url, expected) in [
             ("https://proxy", &["https://a:1", "https://b:1", "https://proxy"][..]),
             ("http://b:1", &["http://a:1", "http://b:1", "http://a:1"]),
         ] {
-            let mut watched = WatchState::new(home);
+            let mut watched = WatchState::new(initial_url);
             let member = |at: &str| MemberReport { rpc_addr: at.to_owned(), ..Default::default() };
             watched.report.members = vec![member("a:1"), member("b:1")];
             for address in expected {
@@ -290,7 +292,7 @@ mod tests {
     #[test]
     fn top_summary_describes_cluster_health() {
         use summary::Health::{Degraded, Failing, Healthy};
-        for (silent, leader, health, expected) in [
+        for (unreachable_ids, leader, health, expected) in [
             (
                 &[][..],
                 Some(2),
@@ -322,7 +324,7 @@ mod tests {
                 "Only 1 of 3 voters is reachable. Reads continue; writes wait until 2 are.",
             ),
         ] {
-            let summary = summary::Summary::of(&watched(silent, leader).report);
+            let summary = summary::Summary::of(&watched(unreachable_ids, leader).report);
             let text = format!("{} {}", summary.headline, summary.detail);
             assert_eq!((summary.health, text.as_str()), (health, expected));
         }

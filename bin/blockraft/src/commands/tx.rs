@@ -24,8 +24,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The result of the command. A field is `None` if the member that knew it has restarted, does not
-/// respond, or is of an earlier release.
+/// The members and log entries that handled one transaction, as `blockraft tx` prints them. A field
+/// is `None` if the member that knew it has restarted, does not respond, or is of an earlier
+/// release.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct TxPath {
@@ -110,7 +111,7 @@ impl TxPath {
         let gateways = timelines.iter().filter(|timeline| timeline.stages.received.is_some());
         let gateway = gateways.min_by_key(|timeline| timeline.start_unix_micros);
         let executed = timelines.iter().find(|timeline| timeline.executor_id.is_some());
-        // Other members may have applied the block before the one that was asked.
+        // Other members may have applied the block before the queried one.
         let included = timelines.first().map(|timeline| U64::from(timeline.block_number));
         let mut checked_by: Vec<_> = timelines.iter().map(|timeline| timeline.node_id).collect();
         checked_by.sort_unstable();
@@ -157,12 +158,13 @@ impl TxPath {
         format!("{} {state}", self.transaction_hash)
     }
 
-    /// Describes the block's remote outcomes, if there were several.
+    /// Describes how many of the followers' execution outcomes the leader reused in the block, if
+    /// there were several.
     fn kept_share(&self) -> Option<String> {
-        let (kept, ran) = self.block_kept_count.zip(self.block_remote_count)?;
-        (ran > 1).then(|| {
-            let percent = kept.saturating_mul(100) / ran;
-            format!("{kept} of {ran} outcomes from followers kept ({percent} %)")
+        let (reused, executed) = self.block_kept_count.zip(self.block_remote_count)?;
+        (executed > 1).then(|| {
+            let percent = reused.saturating_mul(100) / executed;
+            format!("{reused} of {executed} outcomes from followers kept ({percent} %)")
         })
     }
 

@@ -1,6 +1,6 @@
 //! A mix of transactions like mainnet's, for `replay --generate` and `load`. Of ten transactions,
-//! three are transfers, four move tokens, and three are swaps. Most token transfers are of one
-//! token, every third swap is in one pool, and some payments go to one account.
+//! three are value transfers, four move tokens, and three are swaps. Most token transfers are of
+//! one token, every third swap is in one pool, and some payments go to one account.
 
 use alloy_consensus::TxEip1559;
 use alloy_primitives::{Address, B256, TxKind, U256, hex, keccak256};
@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 const TOKEN: &str = include_str!("../../contracts/Token.bin");
 const POOL: &str = include_str!("../../contracts/Pool.bin");
 
-/// The oldest fork on which the contracts run: they use `PUSH0`.
+/// The oldest hardfork on which the contracts run: they use `PUSH0`.
 const OLDEST_HARDFORK: Hardfork = Hardfork::Shanghai;
 
 /// Wei in one ether.
@@ -22,14 +22,15 @@ pub(crate) const GWEI: u128 = 1_000_000_000;
 /// An unsigned transaction without chain id and fees, and the index of the user that sends it.
 pub(crate) type UserTransaction = (usize, TxEip1559);
 
-/// Generates the mix for users whose nonces begin at 0. The result depends only on the users, the
-/// pool count and the hard fork.
+/// Generates the transaction mix for users whose nonces begin at 0. The result depends only on the
+/// users, the number of swap pools and the hardfork.
 pub(crate) struct Workload {
     users: Vec<Address>,
     nonces: Vec<u64>,
     pool_count: u64,
     gas_limits: GasLimits,
-    /// Swaps so far, by pool. Their directions alternate, so that prices stay where they are.
+    /// The number of swaps generated for each swap pool. Their directions alternate, so that prices
+    /// stay where they are.
     swap_counts: BTreeMap<Address, u64>,
 }
 
@@ -41,10 +42,10 @@ struct GasLimits {
 }
 
 impl GasLimits {
-    fn of(fork: Hardfork) -> Self {
+    fn of(hardfork: Hardfork) -> Self {
         // New accounts, slots and code cost state gas, to which the cap of 2^24 does not apply
         // (EIP-8037).
-        if fork >= Hardfork::Amsterdam {
+        if hardfork >= Hardfork::Amsterdam {
             Self { creation: 25_000_000, transfer: 250_000, call: 1_000_000 }
         } else {
             Self { creation: 1 << 24, transfer: 21_000, call: 500_000 }
@@ -52,10 +53,10 @@ impl GasLimits {
     }
 }
 
-/// Fails if the contracts cannot run on a hard fork.
-pub(crate) fn check_hardfork(fork: Hardfork) -> anyhow::Result<()> {
+/// Fails if the contracts cannot run under the given hardfork.
+pub(crate) fn check_hardfork(hardfork: Hardfork) -> anyhow::Result<()> {
     ensure!(
-        fork >= OLDEST_HARDFORK,
+        hardfork >= OLDEST_HARDFORK,
         "the generated workload needs {OLDEST_HARDFORK} or a later hard fork, because its contracts use PUSH0: \
          choose one with --hardfork, or upgrade a running chain with `blockraft settings set --hardfork`"
     );
@@ -68,19 +69,20 @@ pub(crate) fn numbered_address(number: u64) -> Address {
 }
 
 impl Workload {
-    /// Creates the generator for at least two users. Fails if the contracts cannot run on `fork`.
+    /// Creates the generator for at least two users. Fails if the contracts cannot run under
+    /// `hardfork`.
     pub(crate) fn new(
         users: Vec<Address>,
         pool_count: u64,
-        fork: Hardfork,
+        hardfork: Hardfork,
     ) -> anyhow::Result<Self> {
-        check_hardfork(fork)?;
+        check_hardfork(hardfork)?;
         let nonces = vec![0; users.len()];
         Ok(Self {
             users,
             nonces,
             pool_count,
-            gas_limits: GasLimits::of(fork),
+            gas_limits: GasLimits::of(hardfork),
             swap_counts: BTreeMap::new(),
         })
     }
@@ -89,7 +91,7 @@ impl Workload {
     /// mints for all, and every user approves its pool.
     pub(crate) fn set_up(&mut self) -> anyhow::Result<Vec<UserTransaction>> {
         let token_code = hex::decode(TOKEN.trim())?;
-        let plenty = word(1_000_000_000 * ETHER);
+        let large_amount = word(1_000_000_000 * ETHER);
         let tokens = [self.token(0), self.token(1)];
         let mut pool_code = hex::decode(POOL.trim())?;
         pool_code.extend(tokens.iter().flat_map(|token| token.into_word()));
@@ -101,19 +103,19 @@ impl Workload {
         let holders: Vec<Address> = self.users.iter().copied().chain(pools).collect();
         for token in tokens {
             for holder in &holders {
-                let mint = call_data("mint(address,uint256)", &[holder.into_word(), plenty]);
+                let mint = call_data("mint(address,uint256)", &[holder.into_word(), large_amount]);
                 set_up.push(self.transaction(0, token.into(), mint, U256::ZERO));
             }
             for user in 0..self.users.len() {
                 let pool = self.pool_of(user).into_word();
-                let approve = call_data("approve(address,uint256)", &[pool, plenty]);
+                let approve = call_data("approve(address,uint256)", &[pool, large_amount]);
                 set_up.push(self.transaction(user, token.into(), approve, U256::ZERO));
             }
         }
         Ok(set_up)
     }
 
-    /// Returns the transaction with this serial number.
+    /// Generates a pseudo-random transaction, using `serial` as the seed.
     pub(crate) fn draw(&mut self, serial: u64) -> UserTransaction {
         let random = U256::from_be_bytes(keccak256(serial.to_le_bytes()).0).into_limbs();
         let user_count = self.users.len() as u64;

@@ -1,4 +1,4 @@
-//! `blockraft blocktest`: the public suites' blockchain tests.
+//! `blockraft blocktest`: runs the blockchain tests of Ethereum's public test suites.
 
 use crate::{
     cli::FixtureArgs,
@@ -30,7 +30,7 @@ fn check(test: &BlockTest, executors: usize) -> anyhow::Result<()> {
     let genesis = ClusterGenesis::new(genesis_of(test)?)?;
     let expected = test.genesis_block_header.hash;
     ensure!(genesis.hash() == expected, "genesis is {}, expected {expected}", genesis.hash());
-    // The work that remains after the executors' outcomes uses the same number of threads.
+    // Validating and merging the executors' outcomes uses as many threads as there are executors.
     let workers = Workers { executors, threads: executors };
     let mut chain = MemoryChain::new(&genesis, workers).context("genesis")?;
     for (index, block) in test.blocks.iter().enumerate() {
@@ -54,19 +54,20 @@ fn check_import(
     index: usize,
     result: Result<B256, ImportError>,
 ) -> anyhow::Result<()> {
-    let rule = block.expect_exception.as_ref().or(block.expect_exception_in_all_forks.as_ref());
-    match (result, rule) {
-        (Ok(_), Some(rule)) => {
-            bail!("block {index} is taken, expected {rule}")
+    let exception =
+        block.expect_exception.as_ref().or(block.expect_exception_in_all_forks.as_ref());
+    match (result, exception) {
+        (Ok(_), Some(exception)) => {
+            bail!("block {index} is taken, expected {exception}")
         }
         (Ok(_), None) if block.block_header.is_none() => {
             bail!("block {index} is taken, expected it to be invalid")
         }
         (Ok(_), None) => Ok(()),
-        (Err(error), Some(rule)) if fixtures::is_expected(rule, &error) => Ok(()),
-        (Err(error), Some(rule)) => {
+        (Err(error), Some(exception)) if fixtures::is_expected(exception, &error) => Ok(()),
+        (Err(error), Some(exception)) => {
             let label = fixtures::label(&error);
-            bail!("block {index} is refused with {label} ({error}), expected {rule}")
+            bail!("block {index} is refused with {label} ({error}), expected {exception}")
         }
         (Err(_), None) if block.block_header.is_none() => Ok(()),
         (Err(error), None) => bail!("block {index} is refused: {error}"),
@@ -109,8 +110,8 @@ fn check_state(state: &MemoryState, expected: &Alloc) -> anyhow::Result<()> {
             state.storage.get(address).into_iter().flatten().map(|(s, v)| (*s, *v)).collect();
         ensure!(got == expected, "storage of {address} is {got:?}, expected {expected:?}");
     }
-    let stranger = state.accounts.keys().find(|address| !expected.contains_key(*address));
-    ensure!(stranger.is_none(), "account {stranger:?} should not exist");
+    let unexpected = state.accounts.keys().find(|address| !expected.contains_key(*address));
+    ensure!(unexpected.is_none(), "account {unexpected:?} should not exist");
     Ok(())
 }
 

@@ -1,4 +1,4 @@
-//! `blockraft statetest`: the public suites' state tests.
+//! `blockraft statetest`: runs the state tests of Ethereum's public test suites.
 
 use crate::{
     cli::FixtureArgs,
@@ -20,7 +20,7 @@ use blockraft_trie::StateTrie;
 use serde::Deserialize;
 use std::{collections::BTreeMap, fs, path::Path, process::ExitCode, sync::Arc};
 
-/// A state test: one transaction, in variants, in many forks.
+/// A state test, which runs variants of one transaction under several hardforks.
 #[derive(Debug, Deserialize)]
 struct StateTest {
     env: TestEnv,
@@ -31,7 +31,7 @@ struct StateTest {
     config: TestConfig,
 }
 
-/// The block that the transaction is in.
+/// The environment of the block in which a state test's transaction runs.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct TestEnv {
@@ -45,7 +45,7 @@ struct TestEnv {
     current_excess_blob_gas: Option<Number>,
 }
 
-/// One variant of a test in one fork, with the expected result.
+/// One variant of a state test under one hardfork, with the expected result.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Case {
@@ -57,7 +57,8 @@ struct Case {
     expect_exception: Option<String>,
 }
 
-/// The state before a test. Its earlier blocks are made up: the hash of each is that of its number.
+/// The state before a test. Ancestor block hashes are synthetic: each is the hash of the block's
+/// decimal number.
 #[derive(Debug)]
 struct PreState(MemoryState);
 
@@ -89,7 +90,7 @@ struct Start {
 }
 
 impl StateTest {
-    /// One job for each case.
+    /// Returns one runnable job for each case of this test.
     fn jobs(self, name: &str, executors: usize) -> anyhow::Result<Vec<Job>> {
         let Self { env, pre, transaction, post, config } = self;
         let allocation = allocation(&pre)?;
@@ -97,9 +98,9 @@ impl StateTest {
         let mut trie = StateTrie::new();
         state.apply(&allocation);
         trie.update(&allocation);
-        let start = Arc::new(Start { env, transaction, config, state: PreState(state), trie });
+        let setup = Arc::new(Start { env, transaction, config, state: PreState(state), trie });
         let mut jobs: Vec<Job> = Vec::new();
-        for (fork, cases) in post {
+        for (hardfork, cases) in post {
             let count = cases.len();
             for case in cases {
                 let Indexes { data, gas, value } = case.indexes;
@@ -107,10 +108,10 @@ impl StateTest {
                     1 => name.to_owned(),
                     _ => format!("{name}[d{data}g{gas}v{value}]"),
                 };
-                let start = start.clone();
-                let fork = fork.clone();
+                let setup = setup.clone();
+                let hardfork = hardfork.clone();
                 jobs.push(Box::new(move || {
-                    Verdict::of(&name, &fork, || start.check(&fork, &case, executors))
+                    Verdict::of(&name, &hardfork, || setup.check(&hardfork, &case, executors))
                 }));
             }
         }
@@ -119,8 +120,8 @@ impl StateTest {
 }
 
 impl Start {
-    fn check(&self, fork: &str, case: &Case, executors: usize) -> anyhow::Result<()> {
-        let spec = ChainSpec::new(&fixtures::network(fork, &self.config)?)?;
+    fn check(&self, hardfork: &str, case: &Case, executors: usize) -> anyhow::Result<()> {
+        let spec = ChainSpec::new(&fixtures::network(hardfork, &self.config)?)?;
         let header = self.env.header(&spec);
         let tx = match &case.txbytes {
             Some(bytes) => bytes.clone(),
@@ -130,18 +131,18 @@ impl Start {
         let result = execute_alone(&spec, &header, &tx, &self.state, &mut trie, executors);
         let (logs, root) = match (result, &case.expect_exception) {
             (Ok((receipt, root)), None) => (receipt.logs, root),
-            (Ok(_), Some(rule)) => {
-                bail!("the transaction ran, expected {rule}")
+            (Ok(_), Some(exception)) => {
+                bail!("the transaction ran, expected {exception}")
             }
-            (Err(error), Some(rule)) if fixtures::is_expected(rule, &error) => {
+            (Err(error), Some(exception)) if fixtures::is_expected(exception, &error) => {
                 let root = trie.root();
                 if root != case.hash && !spec.is_spurious_dragon_active_at_block(header.number) {
                     touch(header.beneficiary, &mut trie);
                 }
                 (Vec::new(), trie.root())
             }
-            (Err(error), Some(rule)) => {
-                bail!("refused with {} ({error}), expected {rule}", fixtures::label(&error))
+            (Err(error), Some(exception)) => {
+                bail!("refused with {} ({error}), expected {exception}", fixtures::label(&error))
             }
             (Err(error), None) => bail!("refused: {error}"),
         };

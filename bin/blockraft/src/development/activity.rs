@@ -1,4 +1,4 @@
-//! Prints the lines of a development node's transactions and blocks.
+//! Prints a line for each transaction and block of a development node.
 //!
 //! Printers have their own threads, so that a blocked output cannot stall the node.
 
@@ -10,11 +10,12 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-/// Lines that wait for the terminal; more are left out.
+/// The maximum number of lines queued for printing. Further lines are dropped.
 const QUEUE_LEN_MAX: usize = 4_096;
 /// The period to which the rate limit of a terminal applies.
 const RATE_PERIOD: Duration = Duration::from_secs(1);
-/// The diagnostic lines that a terminal shows in one period, and also the other lines.
+/// The maximum number of lines printed to a terminal per period. Diagnostic lines and other lines
+/// are counted separately.
 const PERIOD_LINE_COUNT_MAX: usize = 100;
 
 /// Starts a printer of every transaction and block, and of `console.log` if `with_console` is set.
@@ -24,7 +25,7 @@ pub(crate) fn printer(with_console: bool) -> Option<mpsc::Sender<ActivityLine>> 
             let is_wanted = match line.kind {
                 ActivityKind::Summary | ActivityKind::FailedTransaction => true,
                 ActivityKind::Console => with_console,
-                // Scripts may parse this output, so it keeps its lines.
+                // Scripts may parse this output, so its set of lines must stay stable.
                 ActivityKind::RevertedCall => false,
             };
             if is_wanted && !output::line(&line.text) {
@@ -34,7 +35,7 @@ pub(crate) fn printer(with_console: bool) -> Option<mpsc::Sender<ActivityLine>> 
     })
 }
 
-/// Starts a printer for a terminal. It limits the rate of lines.
+/// Starts a rate-limited printer of activity lines, for a terminal.
 pub(crate) fn terminal_printer() -> Option<mpsc::Sender<ActivityLine>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().ok()?;
     spawn(move |queue| runtime.block_on(print_limited(queue, output::line)))

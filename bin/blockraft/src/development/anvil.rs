@@ -5,8 +5,6 @@ mod refork;
 mod relays;
 mod state_file;
 
-pub(crate) use genesis::set_forks;
-
 use crate::{
     accounts::{self, DevAccount},
     cli::{AnvilArgs, History, TransactionOrder},
@@ -45,7 +43,7 @@ use std::{
     time::Duration,
 };
 
-/// How the names of temporary chains begin, see [`fresh_datadir`].
+/// The label in the names of this command's temporary data directories; see [`fresh_datadir`].
 const KIND: &str = "anvil";
 
 pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
@@ -60,35 +58,35 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
     );
     ports::check_free(address, "--port")?;
     args.mnemonic = phrase(&args)?;
-    let mut target = state_file::target(&args)?;
+    let mut dump_path = state_file::target(&args)?;
     let state = StateFile::read(&args)?;
     if let Some(number) = state.as_ref().and_then(StateFile::forked_block) {
         args.fork.continue_at(number)?;
     }
-    let chain = TemporaryChain::new(&std::env::temp_dir())?;
+    let datadir = TemporaryChain::new(&std::env::temp_dir())?;
     let mut accounts = accounts::derive(&args.mnemonic, &args.derivation_path, args.accounts)?;
     let saved = state.as_ref().map(StateFile::state);
     let rpc_runtime = runtime()?;
     let runtime = standalone_runtime()?;
     let fork = runtime.block_on(Fork::from_flags(&args.fork, address))?;
     let genesis = runtime.block_on(genesis::build_on(&args, &accounts, saved, fork.as_ref()))?;
-    let (base, prefix) = fork.map(|fork| (fork.base, fork.prefix)).unzip();
+    let (backend, prefix) = fork.map(|fork| (fork.base, fork.prefix)).unzip();
     let prefix = prefix
         .flatten()
-        .zip(base.as_ref())
-        .map(|(prefix, base)| prefix.execute(&genesis, base))
+        .zip(backend.as_ref())
+        .map(|(prefix, backend)| prefix.execute(&genesis, backend))
         .transpose()?;
     let args = Arc::new(args);
     let opener = refork::Opener { args: args.clone(), accounts: accounts.clone(), address };
     accounts.extend(genesis::accounts_with_keys(&args, &accounts)?);
     accounts::read_balances(&genesis.accounts, &mut accounts);
-    let lines = if args.silent || format == OutputFormat::Json {
+    let activity_lines = if args.silent || format == OutputFormat::Json {
         None
     } else {
         activity::printer(!args.disable_console_log)
     };
     let node = DevNode {
-        datadir: chain.0.clone(),
+        datadir: datadir.0.clone(),
         rpc_addr: address,
         block_time_ms: genesis.options.block_time_ms,
         genesis,
@@ -97,20 +95,20 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
         blocks_kept: None,
         is_temporary: true,
         cors_domains: if args.no_cors { Vec::new() } else { vec![args.allow_origin.clone()] },
-        // Containers call each other by names.
+        // Containers address each other by arbitrary host names.
         virtual_hosts: vec!["*".to_owned()],
         engine_api: None,
         // Hardhat's helpers recognise the node by this prefix.
         client_version: version::client_version(Some("anvil")),
-        activity: lines,
+        activity: activity_lines,
         test_key: None,
         admin_key: None,
         fork: Default::default(),
-        base,
+        base: backend,
         fork_opener: Some(Arc::new(opener)),
         rpc_runtime: rpc_runtime.handle().clone(),
     };
-    let ended = runtime.block_on(async {
+    let result = runtime.block_on(async {
         let (mut running, _) = node.start().await?;
         for command in initial_commands(&args, &node) {
             running.develop(command).await?;
@@ -121,7 +119,7 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
             running.develop(DevelopmentCommand::Set(Control::Time(time))).await?;
         }
         if let Some(state) = state {
-            state.load(&running.saved_states(), &mut target).await?;
+            state.load(&running.saved_states(), &mut dump_path).await?;
         }
         let relays = start_relays(&args, reachable(running.rpc_addr())).await?;
         // A script may stop the node as soon as it has a response or the banner.
@@ -137,7 +135,7 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
             OutputFormat::Text => output::print(&text(&args, &node, running.rpc_addr())),
             OutputFormat::Json => output::print_json(&config(&args, &node)),
         }
-        let ended = serve(&mut running, relays, stop, &args, target).await;
+        let result = serve(&mut running, relays, stop, &args, dump_path).await;
         if let Some(socket) = &args.ipc {
             // Another process may have removed it.
             let _ = fs::remove_file(socket);
@@ -145,16 +143,16 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
         // Skip the graceful shutdown, because the chain is discarded. It would persist the chain
         // and send WebSocket close frames, to which some launchers never respond.
         std::mem::forget(running);
-        ended
+        result
     });
     std::mem::forget((runtime, rpc_runtime));
-    // Tasks still run while the chain's folder is removed. Holding the lock keeps their complaints
-    // off standard error.
+    // Tasks still run while the chain's folder is removed. Holding the lock keeps their error
+    // messages off standard error.
     std::mem::forget(std::io::stderr().lock());
-    ended.map(|()| ExitCode::SUCCESS)
+    result.map(|()| ExitCode::SUCCESS)
 }
 
-/// The phrase that the accounts are derived from.
+/// Returns the mnemonic that the accounts are derived from, generating one if the flags request it.
 fn phrase(args: &AnvilArgs) -> anyhow::Result<String> {
     let mnemonic = match (args.mnemonic_random, args.mnemonic_seed) {
         (Some(words), _) => Mnemonic::<English>::new_with_count(&mut rand_08::rngs::OsRng, words)
@@ -168,49 +166,49 @@ fn phrase(args: &AnvilArgs) -> anyhow::Result<String> {
 /// Returns the commands that apply the flags, and make the result the state that a reset returns
 /// to.
 fn initial_commands(args: &AnvilArgs, node: &DevNode) -> Vec<DevelopmentCommand> {
-    let has_own_time = args.timestamp.is_some() || args.init.is_some() || node.base.is_some();
+    let has_custom_time = args.timestamp.is_some() || args.init.is_some() || node.base.is_some();
     let controls = [
         args.no_mining.then_some(Control::Automine(false)),
         args.auto_impersonate.then_some(Control::ImpersonateAll(true)),
         Some(Control::OrderByTip(args.order == TransactionOrder::Fees)),
-        has_own_time.then(|| Control::Time(node.genesis.header.timestamp)),
+        has_custom_time.then(|| Control::Time(node.genesis.header.timestamp)),
     ];
     let mut commands: Vec<_> =
         controls.into_iter().flatten().map(DevelopmentCommand::Set).collect();
     commands.push(DevelopmentCommand::MarkStart);
     if args.block_time.is_some() {
-        // Blocks may have been made already: with the time of the machine, or in the place of saved
-        // ones.
+        // Discard blocks that the timer may have produced already. They would have the system time,
+        // or take the place of saved blocks.
         commands.push(DevelopmentCommand::ResetChain);
     }
     commands
 }
 
-async fn start_relays(args: &AnvilArgs, port: SocketAddr) -> anyhow::Result<Vec<Relay>> {
+async fn start_relays(args: &AnvilArgs, rpc_addr: SocketAddr) -> anyhow::Result<Vec<Relay>> {
     let mut started = Vec::new();
     for host in args.host.iter().skip(1) {
-        started.push(relays::tcp(*host, port).await?);
+        started.push(relays::tcp(*host, rpc_addr).await?);
     }
-    started.extend(args.ipc.as_deref().map(|path| relays::ipc(path, port)).transpose()?);
+    started.extend(args.ipc.as_deref().map(|path| relays::ipc(path, rpc_addr)).transpose()?);
     Ok(started)
 }
 
-/// Runs until a signal asks the node to stop or it fails. Saves its state to `target` meanwhile and
-/// at the stop.
+/// Runs until the node receives a stop signal or fails. Saves its state to `dump_path` periodically
+/// and at shutdown.
 async fn serve(
     node: &mut Node,
     relays: Vec<Relay>,
     stop: impl Future<Output = std::io::Result<()>>,
     args: &AnvilArgs,
-    target: Option<PathBuf>,
+    dump_path: Option<PathBuf>,
 ) -> anyhow::Result<()> {
     let mut relays: FuturesUnordered<Relay> = relays.into_iter().collect();
-    let (save_last, stopped) = std::sync::mpsc::channel();
+    let (stop_sender, stop_receiver) = std::sync::mpsc::channel();
     let states = node.saved_states();
     let interval = Duration::from_secs(args.state_interval);
-    let saver = target.map(|file| {
+    let saver = dump_path.map(|file| {
         tokio::task::spawn_blocking(move || {
-            state_file::keep_saved(&states, &file, interval, &stopped)
+            state_file::keep_saved(&states, &file, interval, &stop_receiver)
         })
     });
     tokio::select! {
@@ -220,28 +218,28 @@ async fn serve(
     }
     let Some(saver) = saver else { return Ok(()) };
     // If the saver has ended, its handle has the reason.
-    let _ = save_last.send(());
+    let _ = stop_sender.send(());
     tokio::select! {
         saved = saver => saved?,
         again = signals::interrupted_again() => { again?; anyhow::bail!("a second interrupt stopped the node before its state was saved") }
     }
 }
 
-/// A temporary data directory.
+/// A temporary data directory that is removed on drop.
 struct TemporaryChain(PathBuf);
 
 impl TemporaryChain {
-    /// Makes one, and removes those whose processes were killed.
+    /// Creates a temporary data directory in `folder`, and removes those that killed processes left
+    /// behind.
     fn new(folder: &Path) -> anyhow::Result<Self> {
         let prefix = format!("blockraft-{KIND}-");
         for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
             let name = entry.file_name();
-            let process =
-                name.to_str().and_then(|name| name.strip_prefix(&prefix)?.split('-').next());
-            let process = process.and_then(|process| process.parse::<i32>().ok());
-            // Another container may share the folder: its processes cannot be seen here, its locks
-            // can.
-            if process.is_some_and(|process| !is_running(process)) && !is_locked(&entry.path()) {
+            let pid = name.to_str().and_then(|name| name.strip_prefix(&prefix)?.split('-').next());
+            let pid = pid.and_then(|pid| pid.parse::<i32>().ok());
+            // Another container may share the folder: its processes are not visible here, but its
+            // locks are.
+            if pid.is_some_and(|pid| !is_running(pid)) && !is_locked(&entry.path()) {
                 // It may belong to another user.
                 let _ = fs::remove_dir_all(entry.path());
             }
@@ -258,15 +256,15 @@ impl Drop for TemporaryChain {
     }
 }
 
-/// Whether a node has a data directory open.
+/// Returns whether a running node holds the lock of a data directory.
 fn is_locked(datadir: &Path) -> bool {
     let lock = File::open(datadir.join("LOCK"));
     lock.is_ok_and(|lock| matches!(lock.try_lock(), Err(TryLockError::WouldBlock)))
 }
 
-fn is_running(process: i32) -> bool {
-    let asked = nix::sys::signal::kill(nix::unistd::Pid::from_raw(process), None);
-    asked != Err(nix::errno::Errno::ESRCH)
+fn is_running(pid: i32) -> bool {
+    let probe = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), None);
+    probe != Err(nix::errno::Errno::ESRCH)
 }
 
 /// Returns the node's configuration as JSON, for `--config-out` and `-o json`.
@@ -294,8 +292,8 @@ fn config(args: &AnvilArgs, node: &DevNode) -> Value {
 /// Returns the node's configuration as human-readable text, in anvil's layout.
 fn text(args: &AnvilArgs, node: &DevNode, address: SocketAddr) -> String {
     let list = |show: fn(&DevAccount) -> String| {
-        let lines = node.accounts.iter().enumerate();
-        lines
+        let accounts = node.accounts.iter().enumerate();
+        accounts
             .map(|(index, account)| format!("({index}) {}", show(account)))
             .collect::<Vec<_>>()
             .join("\n")
@@ -345,17 +343,18 @@ mod tests {
     fn stale_temporary_directories_are_removed_unless_in_use() {
         let folder = tempfile::tempdir().unwrap();
         // No process has this number.
-        let left = [0, 1].map(|n| folder.path().join(format!("blockraft-{KIND}-{}-{n}", i32::MAX)));
-        let locks = left.each_ref().map(|datadir| {
+        let stale =
+            [0, 1].map(|n| folder.path().join(format!("blockraft-{KIND}-{}-{n}", i32::MAX)));
+        let locks = stale.each_ref().map(|datadir| {
             fs::create_dir(datadir).unwrap();
             File::create(datadir.join("LOCK")).unwrap()
         });
         locks[1].lock().unwrap();
         let chain = TemporaryChain::new(folder.path()).unwrap();
-        assert_eq!(left.each_ref().map(|datadir| datadir.exists()), [false, true]);
-        let own = chain.0.clone();
-        assert!(own.exists());
+        assert_eq!(stale.each_ref().map(|datadir| datadir.exists()), [false, true]);
+        let created = chain.0.clone();
+        assert!(created.exists());
         drop(chain);
-        assert!(!own.exists());
+        assert!(!created.exists());
     }
 }

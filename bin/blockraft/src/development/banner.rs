@@ -1,4 +1,5 @@
-//! The banner of `dev` and `devnet`: accounts, addresses, and commands that work when pasted.
+//! The startup banner of `dev` and `devnet`: accounts, addresses, and commands that work when
+//! pasted.
 
 mod compact;
 
@@ -16,22 +17,22 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// A development chain that is up.
+/// The description of a development chain that is printed once it has started.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Banner {
     pub(crate) chain_id: u64,
-    /// The newest fork of block 0.
+    /// The hardfork that is active at genesis.
     pub(crate) hardfork: String,
     pub(crate) accounts: Vec<DevAccount>,
-    /// Empty if the accounts come from the keys that the directory has recorded.
+    /// The accounts' mnemonic. It is empty if they come from keys recorded in the data directory.
     pub(crate) mnemonic: String,
     pub(crate) block_time_ms: u64,
     pub(crate) nodes: Vec<RunningNode>,
     pub(crate) leader: Option<NodeId>,
-    /// The chain was imported and is served for reading alone.
+    /// Whether the chain was imported and is served read-only.
     pub(crate) read_only: bool,
-    /// The block of another chain that this one continues.
+    /// A description of the forked upstream block, if the chain is a fork.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) fork: Option<String>,
 }
@@ -46,7 +47,7 @@ pub(crate) struct ClusterBanner {
     #[serde(serialize_with = "serialize_distribution")]
     pub(crate) distribution: Distribution,
     pub(crate) shards: u8,
-    /// The hosts of `--follow`.
+    /// The hosts of the upstreams given with `--follow`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) follows: Vec<String>,
 }
@@ -56,7 +57,7 @@ fn serialize_distribution<S: Serializer>(value: &Distribution, out: S) -> Result
 }
 
 impl ClusterBanner {
-    /// Returns the banner as text.
+    /// Returns the full banner as text.
     pub(crate) fn text(&self) -> String {
         let mut out = String::new();
         write_banner(&mut out, &self.banner, Some(self))
@@ -64,13 +65,13 @@ impl ClusterBanner {
         out
     }
 
-    /// Returns the banner for a terminal.
+    /// Returns the shortened banner for a terminal.
     pub(crate) fn compact_text(&self) -> String {
         compact::text(&self.banner, Some(self))
     }
 
-    /// Returns the map by which the leader dispatches while all nodes are up, or else a description
-    /// of what it does.
+    /// Returns the partition map by which the leader dispatches transactions while all nodes are
+    /// up. If it uses none, the error describes where transactions are executed.
     fn partition_map(&self) -> Result<PartitionMap, &'static str> {
         let nodes = &self.banner.nodes;
         match self.distribution {
@@ -110,7 +111,7 @@ impl ClusterBanner {
     }
 }
 
-/// A node of that chain.
+/// A running node of a development chain, as the banner lists it.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct RunningNode {
     pub(crate) id: NodeId,
@@ -122,7 +123,7 @@ pub(crate) struct RunningNode {
     pub(crate) engine_api: Option<EngineEndpoint>,
 }
 
-/// Where a consensus client reaches a node.
+/// The URL and the JWT secret file of a node's Engine API.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct EngineEndpoint {
@@ -131,14 +132,14 @@ pub(crate) struct EngineEndpoint {
 }
 
 impl EngineEndpoint {
-    /// Returns `None` unless the flags turn the Engine API on.
+    /// Returns the Engine API endpoint, or `None` if the flags do not enable it.
     pub(crate) fn of(args: &AuthRpcArgs, datadir: &Path) -> Option<Self> {
         let url = format!("http://{}", engine_api::address(args));
         args.is_on().then(|| Self { url, jwt_secret: engine_api::secret_file(args, datadir) })
     }
 }
 
-/// The newest fork that a chain begins with.
+/// Returns the name of the hardfork that is active at genesis.
 pub(crate) fn hardfork(genesis: &ClusterGenesis) -> String {
     format!("{:?}", genesis.spec.fork_of(&genesis.header))
 }
@@ -231,15 +232,15 @@ fn write_banner(
     write!(out, "\nCtrl-C stops {}.", if banner.nodes.len() == 1 { "it" } else { "all of them" })
 }
 
-/// Returns a heading, and a line for each of the accounts, of which there is at least one.
+/// Returns a heading and one line for each account. `accounts` must not be empty.
 fn account_lines(accounts: &[DevAccount]) -> Vec<String> {
-    let given = |account: &DevAccount| match account.balance {
+    let balance_text = |account: &DevAccount| match account.balance {
         balance if balance.is_zero() => "nothing from the genesis".to_owned(),
         balance => format!("{} ETH", ether_text(balance)),
     };
-    let first = given(&accounts[0]);
-    let alike = accounts.iter().all(|account| given(account) == first);
-    let each = if alike { format!("{first} each; ") } else { String::new() };
+    let first = balance_text(&accounts[0]);
+    let are_balances_equal = accounts.iter().all(|account| balance_text(account) == first);
+    let each = if are_balances_equal { format!("{first} each; ") } else { String::new() };
     let keys = if are_public(accounts) {
         "publicly known development keys"
     } else {
@@ -247,7 +248,8 @@ fn account_lines(accounts: &[DevAccount]) -> Vec<String> {
     };
     let mut lines = vec![format!("Accounts ({each}{keys})")];
     for (index, account) in accounts.iter().enumerate() {
-        let balance = if alike { String::new() } else { format!("  {}", given(account)) };
+        let balance =
+            if are_balances_equal { String::new() } else { format!("  {}", balance_text(account)) };
         let DevAccount { address, private_key, .. } = account;
         lines.push(format!("  ({index:>2}) {address}  {private_key}{balance}"));
     }
@@ -273,12 +275,12 @@ fn suggested_transfer<'a>(
     cluster: Option<&ClusterBanner>,
 ) -> Option<(&'a DevAccount, &'a DevAccount)> {
     let map = cluster.and_then(|cluster| cluster.partition_map().ok());
-    let is_followers = |account: &&DevAccount| {
+    let is_owned_by_follower = |account: &&DevAccount| {
         let partition = PartitionId::of(account.address);
         map.as_ref().is_some_and(|map| Some(map.owner(partition)) != banner.leader)
     };
     let mut funded = banner.accounts.iter().filter(|account| !account.balance.is_zero());
-    let from = funded.clone().find(is_followers).or_else(|| funded.next())?;
+    let from = funded.clone().find(is_owned_by_follower).or_else(|| funded.next())?;
     Some((from, banner.accounts.iter().find(|account| account.address != from.address)?))
 }
 
@@ -389,7 +391,7 @@ mod tests {
             banner.accounts = banner.accounts.iter().cycle().take(1_000).cloned().collect();
             banner.fork = Some(String::new());
             let text = cluster.compact_text();
-            // One line reports the start, and the cursor is on another.
+            // Of the 30 lines, one reports the start and one holds the cursor.
             assert!(text.lines().count() <= 28, "{text}");
             assert_eq!(text.contains("kill -9"), count > 2, "{text}");
         }

@@ -1,4 +1,4 @@
-//! `blockraft dev`: one node in this process, instant blocks.
+//! `blockraft dev`: runs a single development node in this process, with instant blocks.
 
 use crate::{
     accounts::{self, DevAccount},
@@ -46,7 +46,7 @@ use tokio::{runtime::Handle, sync::mpsc};
 pub(crate) fn run(args: DevArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
     let is_terminal = io::stdout().is_terminal();
     if is_terminal && io::stderr().is_terminal() {
-        // The log of the start would push the banner off the screen.
+        // The startup log would push the banner off the screen.
         start_quiet_logging();
     } else {
         start_logging(false);
@@ -63,15 +63,17 @@ pub(crate) fn run(args: DevArgs, format: OutputFormat) -> anyhow::Result<ExitCod
     let block_time_ms = args.chain.block_time.map_or(0, |t| t.0);
     let rpc_runtime = runtime()?;
     let runtime = standalone_runtime()?;
-    let OpenedChain { genesis, mut accounts, mnemonic, run } =
-        reopen::open((&datadir, &datadir), &args.chain, &args.key, |accounts| {
+    let OpenedChain { genesis, mut accounts, mnemonic, run: last_run } =
+        reopen::open(&datadir, &datadir, &args.chain, &args.key, |accounts| {
             init::development_genesis(&args.chain, accounts, Some(block_time_ms))
         })?;
     let chain = LastingFork::of_development(
-        (&args.fork, &args.chain),
+        &args.fork,
+        &args.chain,
         genesis,
         &accounts,
-        (&datadir, rpc_addr),
+        &datadir,
+        rpc_addr,
     );
     let chain = runtime.block_on(chain)?;
     let fork_summary = chain.summary();
@@ -110,7 +112,7 @@ pub(crate) fn run(args: DevArgs, format: OutputFormat) -> anyhow::Result<ExitCod
         // A script may stop the node as soon as it has a response or the banner.
         let stop = signals::stop_requested(false);
         directory.keep();
-        run.write(&node.datadir);
+        last_run.write(&node.datadir);
         if checks_block_time {
             reopen::check_block_time(block_time_ms, running.block_time_ms());
         }
@@ -142,20 +144,20 @@ pub(crate) fn run(args: DevArgs, format: OutputFormat) -> anyhow::Result<ExitCod
     })
 }
 
-/// A node that is its whole cluster, for development.
+/// The configuration of a standalone development node, as `dev` and `anvil` run it.
 #[derive(Debug)]
 pub(crate) struct DevNode {
     pub(crate) datadir: PathBuf,
     pub(crate) rpc_addr: SocketAddr,
     pub(crate) genesis: ClusterGenesis,
-    /// The node signs for them.
+    /// The unlocked accounts, for which the node signs transactions.
     pub(crate) accounts: Vec<DevAccount>,
     pub(crate) block_time_ms: u64,
     pub(crate) history_blocks: u64,
     pub(crate) blocks_kept: Option<u64>,
     /// Whether the chain is discarded when the process exits.
     pub(crate) is_temporary: bool,
-    /// Origins of pages that may call.
+    /// The browser origins that CORS allows.
     pub(crate) cors_domains: Vec<String>,
     pub(crate) virtual_hosts: Vec<String>,
     pub(crate) engine_api: Option<EngineApiConfig>,
@@ -163,19 +165,20 @@ pub(crate) struct DevNode {
     pub(crate) activity: Option<mpsc::Sender<ActivityLine>>,
     pub(crate) test_key: Option<TestKey>,
     pub(crate) admin_key: Option<AdminKey>,
-    /// Used if the genesis is that of a fork, and there is no `base`.
+    /// The options of a persistent fork. They apply if the genesis is that of a fork and `base` is
+    /// `None`.
     pub(crate) fork: ForkOptions,
-    /// The state of the chain that a temporary one continues.
+    /// The upstream state that a temporary fork reads.
     pub(crate) base: Option<Base>,
     pub(crate) fork_opener: Option<Arc<dyn ForkOpener>>,
-    /// The runtime of reads and of further connections.
+    /// The runtime that serves RPC reads and additional connections.
     pub(crate) rpc_runtime: Handle,
 }
 
 impl DevNode {
-    /// Starts the node and waits until it accepts transactions. Also returns its address for other
-    /// nodes. Clients are held until the caller admits them, because scripts start as soon as the
-    /// port responds.
+    /// Starts the node and waits until it accepts transactions. Also returns its Raft address.
+    /// Clients are held until the caller admits them, because scripts start as soon as the port
+    /// responds.
     pub(crate) async fn start(&self) -> anyhow::Result<(Node, SocketAddr)> {
         reopen::prepare(&self.datadir, &self.genesis, 1, &init::cluster_name(&self.datadir))?;
         warn_of_replays(&self.genesis, self.rpc_addr);
@@ -246,10 +249,10 @@ impl DevNode {
     }
 }
 
-/// Returns the host names that requests may have: those of `--http-vhosts`, or else all unless the
-/// node listens on loopback. Containers call each other by names that the node cannot know.
-pub(super) fn virtual_hosts(host: IpAddr, given: Option<&[String]>) -> Vec<String> {
-    match given {
+/// Returns the allowed values of the `Host` header: those of `--http-vhosts`, or else all unless
+/// the node listens on loopback. Containers address each other by names that the node cannot know.
+pub(super) fn virtual_hosts(host: IpAddr, configured: Option<&[String]>) -> Vec<String> {
+    match configured {
         Some(hosts) => hosts.to_vec(),
         None if host.is_loopback() => Vec::new(),
         None => vec!["*".to_owned()],

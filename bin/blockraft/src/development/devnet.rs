@@ -43,7 +43,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// How long the cluster may take to come up.
+/// How long the cluster may take to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a start waits for the nodes of the previous run, which may still be shutting down.
 const PREVIOUS_RUN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -79,7 +79,8 @@ pub(crate) fn run(args: DevnetArgs, format: OutputFormat) -> anyhow::Result<Exit
     })
 }
 
-/// Fails if a devnet or one of its nodes is running on `root`. Other ports would be no remedy.
+/// Fails if a devnet or one of its nodes is running on `root`. It runs before the port check, whose
+/// advice to use other ports would not help.
 async fn check_stopped(root: &Path) -> anyhow::Result<()> {
     ensure!(
         !is_devnet_running(root),
@@ -109,17 +110,18 @@ async fn supervise(
     supervisor: &mut Supervisor<'_>,
     format: OutputFormat,
 ) -> anyhow::Result<()> {
-    // One for all the time: a signal that comes while nothing listens would be lost.
+    // One listener serves the whole run, because a signal that arrives between two listeners would
+    // be lost.
     let mut stop = pin!(signals::stop_requested(plan.exit_with_parent));
     output::progress(&format!("starting {} nodes ...", plan.nodes.len()));
     supervisor.spawn_all()?;
-    let mut obstacle = String::new();
+    let mut unready_reason = String::new();
     let started = tokio::select! {
-        leader = readiness::ready(plan, &mut obstacle) => leader,
+        leader = readiness::ready(plan, &mut unready_reason) => leader,
         exited = supervisor.first_exit() => Err(exited),
         () = sleep(READY_TIMEOUT) => {
             directory.keep();
-            Err(anyhow::anyhow!("the cluster did not become ready ({obstacle}); its logs: {}", plan.log_paths()))
+            Err(anyhow::anyhow!("the cluster did not become ready ({unready_reason}); its logs: {}", plan.log_paths()))
         }
         stop = &mut stop => return Ok(stop?),
     };
@@ -127,7 +129,7 @@ async fn supervise(
     directory.keep();
     let rpc = format!("http://{}", reachable(listener.local_addr()?));
     let members = plan.nodes.iter().map(|node| reachable(node.rpc_addr).to_string());
-    // It has its own task, so that `--load` does not delay new connections.
+    // The forwarder has its own task, so that `--load` does not delay new connections.
     let mut forwarder = JoinSet::new();
     forwarder.spawn(blockraft_rpc::forward(listener, members.collect()));
     let banner = Banner {
@@ -170,20 +172,22 @@ async fn supervise(
     }
 }
 
-/// Reports or records a `--nodes` that differs from the directory's, given the outcome of the
-/// start.
+/// Handles a `--nodes` that differs from the directory's recorded node count. After a failed start
+/// it adds advice to the error; otherwise it warns about a lower count and records a higher one.
 fn reconcile_node_count(plan: &Plan, started: anyhow::Result<NodeId>) -> anyhow::Result<NodeId> {
     let count = plan.nodes.len() as u16;
-    let Some(known) = plan.run.node_count.filter(|known| *known != count) else { return started };
+    let Some(recorded) = plan.run.node_count.filter(|recorded| *recorded != count) else {
+        return started;
+    };
     let leader = started.with_context(|| {
         format!(
-            "--nodes {count} differs from this devnet's {known} nodes; remove --nodes and change the members with \
+            "--nodes {count} differs from this devnet's {recorded} nodes; remove --nodes and change the members with \
              `blockraft member`, or use a new --datadir"
         )
     })?;
-    if count < known {
+    if count < recorded {
         output::warning(&format!(
-            "--nodes {count} starts only a part of this devnet's {known} nodes"
+            "--nodes {count} starts only a part of this devnet's {recorded} nodes"
         ))
     } else {
         LastRun { node_count: Some(count), ..plan.run.clone() }.write(&plan.root)

@@ -7,8 +7,8 @@ use std::{
     sync::atomic::{AtomicBool, Ordering::Relaxed},
 };
 
-/// The directory of a run. When this is dropped, a temporary one is removed if the start failed,
-/// and named otherwise.
+/// The data directory of a `dev` or `devnet` run. On drop, a temporary one is removed if the start
+/// failed; otherwise its path is printed.
 pub(super) struct RunDirectory {
     pub(super) path: PathBuf,
     command: &'static str,
@@ -17,9 +17,9 @@ pub(super) struct RunDirectory {
 }
 
 impl RunDirectory {
-    pub(super) fn new(given: Option<PathBuf>, command: &'static str) -> anyhow::Result<Self> {
-        let is_temporary = given.is_none();
-        let path = given.map_or_else(|| fresh_datadir(&std::env::temp_dir(), command), Ok)?;
+    pub(super) fn new(datadir: Option<PathBuf>, command: &'static str) -> anyhow::Result<Self> {
+        let is_temporary = datadir.is_none();
+        let path = datadir.map_or_else(|| fresh_datadir(&std::env::temp_dir(), command), Ok)?;
         if is_temporary {
             signals::remove_if_start_is_interrupted(path.clone());
         }
@@ -46,7 +46,8 @@ impl Drop for RunDirectory {
     }
 }
 
-/// A new directory whose name says which process made it, see [`crate::development::anvil`].
+/// Creates a uniquely named data directory in `folder`. The name includes the process id, by which
+/// [`crate::development::anvil`] detects stale directories.
 pub(crate) fn fresh_datadir(folder: &Path, kind: &str) -> anyhow::Result<PathBuf> {
     for _ in 0..1000 {
         // Containers that share the folder may all have process id 1.

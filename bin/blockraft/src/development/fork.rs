@@ -3,6 +3,7 @@
 
 mod cache;
 mod genesis;
+mod genesis_template;
 mod lasting;
 mod prefix;
 mod reset;
@@ -23,31 +24,31 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use std::{net::SocketAddr, sync::Arc};
 
-/// Another chain at one block.
+/// An upstream chain pinned at one block, with the rules that were detected there.
 #[derive(Debug)]
 pub(crate) struct Fork {
     pub(crate) base: Base,
-    /// The newest fork of the local blocks, unless a flag names another.
+    /// The hardfork of the local blocks, unless `--hardfork` overrides it.
     pub(crate) hardfork: Hardfork,
     /// The transactions of the first local block, with `--fork-transaction-hash`.
     pub(crate) prefix: Option<Prefix>,
     upstream_fork: Hardfork,
     blobs: Option<BlobParams>,
-    /// The forked block's slot (EIP-7843), from which the local blocks count on.
+    /// The forked block's slot (EIP-7843), from which the slots of local blocks continue.
     slot_number: Option<u64>,
     family: Family,
 }
 
 impl Fork {
-    /// Opens the fork that the flags ask for, if any. `own` is this node's RPC address.
+    /// Opens the fork that the flags request, if any. `local_addr` is this node's RPC address.
     pub(crate) async fn from_flags(
         args: &ForkArgs,
-        own: SocketAddr,
+        local_addr: SocketAddr,
     ) -> anyhow::Result<Option<Self>> {
         if !args.upstream.has_url() {
             return Ok(None);
         }
-        let (upstream, mut block) = args.connect(Some(own))?;
+        let (upstream, mut block) = args.connect(Some(local_addr))?;
         let mut prefix = None;
         if let Some(hash) = args.fork_transaction_hash {
             let found = Prefix::fetch(&upstream, hash).await?;
@@ -72,7 +73,7 @@ impl Fork {
         Ok(Some(Self { prefix, ..fork }))
     }
 
-    /// Opens the fork of a reset.
+    /// Opens a fork for a reset, at block `number` or else at the upstream's head.
     pub(crate) async fn at(
         args: &ForkArgs,
         upstream: Arc<Upstream>,
@@ -89,15 +90,17 @@ impl Fork {
         cache: Option<Cache>,
     ) -> anyhow::Result<Self> {
         let is_offline = upstream.options().is_offline;
-        let known = |number| {
+        let cached_origin = |number| {
             let cache = cache.as_ref()?;
-            let mut of_urls = upstream.urls().map(|url| cache.origin_of_endpoint(url, number));
-            let first =
-                of_urls.next()?.filter(|first| of_urls.all(|other| other.as_ref() == Some(first)));
+            let mut origins_by_url =
+                upstream.urls().map(|url| cache.origin_of_endpoint(url, number));
+            let first = origins_by_url
+                .next()?
+                .filter(|first| origins_by_url.all(|other| other.as_ref() == Some(first)));
             first.or_else(|| cache.only_origin(chain_id, number).filter(|_| is_offline))
         };
         let origin = match block {
-            OriginBlock::Number(number) => known(number),
+            OriginBlock::Number(number) => cached_origin(number),
             OriginBlock::BelowHead(_) => None,
         };
         ensure!(
@@ -105,55 +108,67 @@ impl Fork {
             "--fork-offline needs --fork-block-number, and a cache with that block of one chain: run once without it"
         );
         let cached = origin.map(|origin| open_base(origin, upstream.clone(), cache.as_ref()));
-        let base = match cached.filter(|base| is_offline || !base.is_orphaned()) {
-            Some(base) => base,
+        let backend = match cached.filter(|backend| is_offline || !backend.is_orphaned()) {
+            Some(backend) => backend,
             None => open_base(
                 Origin::resolve(&upstream, block, chain_id).await?,
                 upstream,
                 cache.as_ref(),
             ),
         };
-        let family = Family::of(base.origin().chain_id)?;
+        let family = Family::of(backend.origin().chain_id)?;
         let head =
-            Call::new("eth_getBlockByNumber", json!([U64::from(base.origin().number), false]));
+            Call::new("eth_getBlockByNumber", json!([U64::from(backend.origin().number), false]));
         // The block is cached, because clients begin by reading it, also while the upstream is
         // down.
         let (head, config) =
-            tokio::join!(base.call_cached(head, |_| true), rules::config_of_upstream(&base));
+            tokio::join!(backend.call_cached(head, |_| true), rules::config_of_upstream(&backend));
         let head = match head {
             Ok(head) => serde_json::from_str(head.get())?,
             Err(ForkError::Offline) => Value::Null,
             Err(error) => return Err(error.into()),
         };
-        let detected =
-            BlockRules::detect(base.origin().chain_id, base.origin().timestamp, &head, &config);
+        let detected = BlockRules::detect(
+            backend.origin().chain_id,
+            backend.origin().timestamp,
+            &head,
+            &config,
+        );
         detected.warning().iter().for_each(|warning| output::progress(warning));
-        let upstream_fork = detected.hardfork;
+        let upstream_hardfork = detected.hardfork;
         let blobs = detected.blobs;
-        if upstream_fork < Hardfork::Paris {
+        if upstream_hardfork < Hardfork::Paris {
             output::progress(&format!(
-                "the forked block has the rules of {upstream_fork}; local blocks have those of Paris"
+                "the forked block has the rules of {upstream_hardfork}; local blocks have those of Paris"
             ));
         }
         family.note().into_iter().for_each(output::progress);
-        let hardfork = upstream_fork.max(Hardfork::Paris);
+        let hardfork = upstream_hardfork.max(Hardfork::Paris);
         let slot_number = U64::deserialize(&head["slotNumber"]).ok().map(|slot| slot.to());
-        Ok(Self { base, hardfork, prefix: None, upstream_fork, blobs, slot_number, family })
+        Ok(Self {
+            base: backend,
+            hardfork,
+            prefix: None,
+            upstream_fork: upstream_hardfork,
+            blobs,
+            slot_number,
+            family,
+        })
     }
 }
 
-/// Returns the keys that `--config-out` and `-o json` have of a fork.
-pub(crate) fn describe(base: &Base) -> [(&'static str, Value); 4] {
-    let origin = base.origin();
+/// Returns the JSON fields that describe a fork in the output of `--config-out` and `-o json`.
+pub(crate) fn describe(backend: &Base) -> [(&'static str, Value); 4] {
+    let origin = backend.origin();
     [
-        ("endpoint", json!(base.upstream().host())),
+        ("endpoint", json!(backend.upstream().host())),
         ("block_number", json!(origin.number)),
         ("block_hash", json!(origin.hash)),
         ("source_chain_id", json!(origin.chain_id)),
     ]
 }
 
-/// Returns a line for people.
+/// Returns a one-line summary of the forked block and its upstream.
 pub(crate) fn summary(origin: &Origin, upstream: Option<&Upstream>) -> String {
     let Origin { chain_id, number, hash, .. } = origin;
     let source = upstream.map_or_else(
@@ -167,7 +182,8 @@ fn shared_cache(args: &ForkArgs) -> Option<Cache> {
     (!args.no_storage_caching).then(|| Cache::shared(args.fork_cache.as_deref()))?
 }
 
-/// A cache that cannot be used costs requests, and is no reason to fail.
+/// Creates the fork's backend, preloaded from the cache. An unusable cache causes only a warning
+/// and more upstream requests.
 fn open_base(origin: Origin, upstream: Arc<Upstream>, cache: Option<&Cache>) -> Base {
     let url = upstream.urls().next().expect("an upstream has a URL");
     let opened = cache.map(|cache| cache.open(&origin, url)).transpose();

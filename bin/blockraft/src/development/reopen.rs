@@ -15,12 +15,12 @@ use blockraft_primitives::{ClusterGenesis, NodeId};
 use blockraft_storage::StorageError;
 use std::path::Path;
 
-/// The chain that a run serves.
+/// The new or existing chain that `dev` or `devnet` serves.
 pub(super) struct OpenedChain {
     pub(super) genesis: ClusterGenesis,
     /// The accounts to unlock.
     pub(super) accounts: Vec<DevAccount>,
-    /// Their phrase; empty if only their keys are known.
+    /// The accounts' mnemonic; empty if only their keys are known.
     pub(super) mnemonic: String,
     /// The settings to record once the directory is prepared.
     pub(super) run: LastRun,
@@ -29,25 +29,26 @@ pub(super) struct OpenedChain {
 /// Returns the chain in `datadir`, or a new one with the genesis that `create` makes for its
 /// accounts. `root` is `--datadir`, which for a devnet is the parent of `datadir`.
 pub(super) fn open(
-    (root, datadir): (&Path, &Path),
+    root: &Path,
+    datadir: &Path,
     args: &ChainArgs,
     key: &TestKeyArg,
     create: impl FnOnce(&[DevAccount]) -> anyhow::Result<ClusterGenesis>,
 ) -> anyhow::Result<OpenedChain> {
     let stored = blockraft_storage::read_genesis(datadir)?;
-    let mut run = if stored.is_some() { LastRun::read(root) } else { LastRun::default() };
+    let mut last_run = if stored.is_some() { LastRun::read(root) } else { LastRun::default() };
     let has_test_key = key.test_key.is_some();
-    if run.had_test_key && !has_test_key {
+    if last_run.had_test_key && !has_test_key {
         output::warning(
             "an earlier run had --test-key: without it, test methods are open to every client",
         );
     }
-    let mut accounts = requested_accounts(args, &run, has_test_key)?;
+    let mut accounts = requested_accounts(args, &last_run, has_test_key)?;
     let genesis = match stored {
         None => create(&accounts)?,
         Some(stored) => {
             if args.genesis.is_none() {
-                drop_foreign_accounts(args, &stored, &run, &mut accounts);
+                drop_foreign_accounts(args, &stored, &last_run, &mut accounts);
             }
             for conflict in conflicts(args, &stored, &accounts) {
                 output::warning(&conflict);
@@ -59,18 +60,19 @@ pub(super) fn open(
         }
     };
     let keys: Vec<_> = accounts.iter().map(|account| account.private_key).collect();
-    // Keys that stay locked keep their guard.
-    run.had_test_key = has_test_key || (run.had_test_key && keys.is_empty());
-    run.unlocked_count = keys.len();
-    if !run.keys.starts_with(&keys) {
-        run.keys = keys;
+    // If no account was unlocked, the recorded keys still require a test key.
+    last_run.had_test_key = has_test_key || (last_run.had_test_key && keys.is_empty());
+    last_run.unlocked_count = keys.len();
+    if !last_run.keys.starts_with(&keys) {
+        last_run.keys = keys;
     }
     let public = accounts::are_public(&accounts).then_some(DEV_MNEMONIC);
     let mnemonic = args.mnemonic.as_deref().or(public).unwrap_or_default().to_owned();
-    Ok(OpenedChain { genesis, accounts, mnemonic, run })
+    Ok(OpenedChain { genesis, accounts, mnemonic, run: last_run })
 }
 
-/// Prepares a node's directory. A refusal names remedies that `dev` and `devnet` have.
+/// Prepares a node's data directory. If it holds another chain, the error suggests remedies that
+/// apply to `dev` and `devnet`.
 pub(super) fn prepare(
     datadir: &Path,
     genesis: &ClusterGenesis,
@@ -98,18 +100,18 @@ pub(super) fn check_block_time(given_ms: u64, effective_ms: u64) {
 /// Returns the accounts that the flags name, or else the recorded ones.
 fn requested_accounts(
     args: &ChainArgs,
-    run: &LastRun,
+    last_run: &LastRun,
     has_test_key: bool,
 ) -> anyhow::Result<Vec<DevAccount>> {
-    let recorded_count = Some(run.keys.len() as u32).filter(|count| *count > 0);
+    let recorded_count = Some(last_run.keys.len() as u32).filter(|count| *count > 0);
     let count = args.accounts.or(recorded_count).unwrap_or(DEV_ACCOUNT_COUNT);
     if args.mnemonic.is_none() && recorded_count.is_some() {
-        let mut recorded = run.accounts(has_test_key);
+        let mut recorded = last_run.accounts(has_test_key);
         if !accounts::are_public(&recorded) {
-            if count as usize > run.keys.len() {
+            if count as usize > last_run.keys.len() {
                 output::warning(&format!(
                     "--accounts {count} is ignored: the chain has {} accounts",
-                    run.keys.len()
+                    last_run.keys.len()
                 ));
             }
             recorded.truncate(count as usize);
@@ -127,12 +129,12 @@ fn requested_accounts(
 fn drop_foreign_accounts(
     args: &ChainArgs,
     stored: &ClusterGenesis,
-    run: &LastRun,
+    last_run: &LastRun,
     accounts: &mut Vec<DevAccount>,
 ) {
     let count = accounts.len();
     accounts.retain(|it| {
-        run.keys.contains(&it.private_key) || stored.accounts.get(it.address).is_some()
+        last_run.keys.contains(&it.private_key) || stored.accounts.get(it.address).is_some()
     });
     let flags = match (&args.mnemonic, args.accounts) {
         (Some(_), Some(_)) => "--mnemonic and --accounts",
@@ -164,7 +166,7 @@ fn conflicts(args: &ChainArgs, stored: &ClusterGenesis, accounts: &[DevAccount])
         history: _,
         blocks: _,
     } = args;
-    let fork = format!("{:?}", stored.spec.fork_of(&stored.header));
+    let stored_hardfork = format!("{:?}", stored.spec.fork_of(&stored.header));
     let first = accounts.first().and_then(|account| stored.accounts.get(account.address));
     let funds = first.map(|account| account.balance).unwrap_or_default();
     let ether = |wei| format_ether(wei).trim_end_matches('0').trim_end_matches('.').to_owned();
@@ -174,7 +176,7 @@ fn conflicts(args: &ChainArgs, stored: &ClusterGenesis, accounts: &[DevAccount])
         (
             "--hardfork",
             hardfork.map(|it| format!("{it:?}")),
-            fork,
+            stored_hardfork,
             ", or schedule a later fork with `blockraft settings set --hardfork`",
         ),
         (
@@ -185,9 +187,9 @@ fn conflicts(args: &ChainArgs, stored: &ClusterGenesis, accounts: &[DevAccount])
         ),
         ("--balance", balance.map(ether), ether(funds), ", or call anvil_setBalance"),
     ];
-    let warnings = rows.into_iter().filter_map(|(flag, given, kept, remedy)| {
-        let given = given.filter(|given| *given != kept)?;
-        Some(format!("{flag} {given} is ignored: the existing chain began with {kept}; give a new --datadir{remedy}"))
+    let warnings = rows.into_iter().filter_map(|(flag, given, stored_value, remedy)| {
+        let given = given.filter(|given| *given != stored_value)?;
+        Some(format!("{flag} {given} is ignored: the existing chain began with {stored_value}; give a new --datadir{remedy}"))
     });
     warnings.collect()
 }

@@ -1,4 +1,4 @@
-//! The section of the JSON-RPC reference that shows the declarations of the methods.
+//! Generates the section of the JSON-RPC reference that lists each method's declared properties.
 
 use super::group_digits;
 use blockraft_rpc::{

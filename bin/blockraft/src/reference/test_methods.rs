@@ -1,10 +1,10 @@
-//! The reference of the test methods.
+//! Generates the reference page of the RPC methods that only development chains serve.
 
 use super::cell;
 use serde::Deserialize;
 use std::{collections::BTreeSet, fmt::Write, fs, path::Path};
 
-/// The namespaces that hold nothing but test methods.
+/// The RPC namespaces that contain only test methods.
 const NAMESPACES: [&str; 5] = ["anvil_", "hardhat_", "evm_", "tenderly_", "testing_"];
 
 #[derive(Deserialize)]
@@ -58,6 +58,6 @@ fn documented_dev_rpc_methods_match_the_implementation() {
     let documented: BTreeSet<String> = names.filter(|name| is_of_tests(name)).collect();
     let declared = blockraft_rpc::declared_methods().map(|method| method.name.to_owned());
     let registered: BTreeSet<String> = declared.filter(|name| is_of_tests(name)).collect();
-    let in_one: Vec<_> = documented.symmetric_difference(&registered).collect();
-    assert!(in_one.is_empty(), "documented or registered, and not both: {in_one:?}");
+    let mismatched: Vec<_> = documented.symmetric_difference(&registered).collect();
+    assert!(mismatched.is_empty(), "documented or registered, and not both: {mismatched:?}");
 }

@@ -38,38 +38,39 @@ pub(crate) struct Readiness {
     pub(crate) voters: Option<BTreeSet<NodeId>>,
 }
 
-/// The RPC port of a node.
+/// The address of a node's RPC server, with the TLS settings for connecting to it.
 #[derive(Clone, Debug)]
 pub(crate) struct Endpoint {
     host: String,
     port: u16,
     path: String,
     is_tls: bool,
-    /// `None`: the system's authorities are trusted.
+    /// The TLS client configuration. If `None`, the system's certificate authorities are trusted.
     trust: Option<ClientConfig>,
 }
 
 impl Endpoint {
-    /// Parses an address, whose scheme defaults to HTTP. `authority` is a PEM file with the
+    /// Parses an address, whose scheme defaults to HTTP. `ca_file` is a PEM file with the
     /// certificates to trust. Without it, any certificate is accepted on loopback: a node's
-    /// certificate has its public name, and no other machine can answer there.
-    pub(crate) fn new(url: &str, authority: Option<&Path>) -> anyhow::Result<Self> {
-        let wrong =
+    /// certificate has its public name, and no other machine can respond there.
+    pub(crate) fn new(url: &str, ca_file: Option<&Path>) -> anyhow::Result<Self> {
+        let invalid_url =
             || format!("{} is not an HTTP address such as http://127.0.0.1:8545", redacted(url));
         let scheme = if url.contains("://") { "" } else { "http://" };
-        let request =
-            HttpRequest::get(format!("{scheme}{}", url.trim())).body(()).with_context(wrong)?;
+        let request = HttpRequest::get(format!("{scheme}{}", url.trim()))
+            .body(())
+            .with_context(invalid_url)?;
         let uri = request.uri();
         let is_tls = uri.scheme_str() == Some("https");
         let host = uri.host().filter(|_| is_tls || uri.scheme_str() == Some("http"));
-        let host = host.with_context(wrong)?;
+        let host = host.with_context(invalid_url)?;
         // `Uri` treats a port that is out of range as absent.
         let ends_with_host =
             uri.authority().is_some_and(|it| it.as_str().trim_end_matches(':').ends_with(host));
-        ensure!(uri.port().is_some() || ends_with_host, wrong());
+        ensure!(uri.port().is_some() || ends_with_host, invalid_url());
         let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
         let is_loopback = host == "localhost" || address.is_ok_and(|address| address.is_loopback());
-        let trust = match authority {
+        let trust = match ca_file {
             Some(file) => Some(
                 trust_file(file)
                     .with_context(|| format!("cannot use --cacert {}", file.display()))?,
@@ -208,9 +209,9 @@ fn is_certificate_error(error: &(dyn std::error::Error + 'static)) -> bool {
     }
 }
 
-fn trust_file(file: &Path) -> anyhow::Result<ClientConfig> {
+fn trust_file(ca_file: &Path) -> anyhow::Result<ClientConfig> {
     let mut roots = RootCertStore::empty();
-    for certificate in CertificateDer::pem_slice_iter(text_file::read(file)?.as_bytes()) {
+    for certificate in CertificateDer::pem_slice_iter(text_file::read(ca_file)?.as_bytes()) {
         roots.add(certificate?)?;
     }
     ensure!(

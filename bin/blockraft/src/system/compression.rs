@@ -1,10 +1,10 @@
-//! Input that may be compressed.
+//! Transparent decompression of gzip and zstd input.
 
 use flate2::bufread::MultiGzDecoder;
 use std::io::{self, BufRead, BufReader, Read};
 
-/// Returns a reader of the plain bytes. The first bytes tell gzip and zstd from plain data, not a
-/// file's name.
+/// Returns a reader that decompresses gzip or zstd input, and passes other input through. The
+/// format is detected from the first bytes, not from a file name.
 pub(crate) fn decompressed(input: impl Read + 'static) -> io::Result<Box<dyn Read>> {
     let mut input = BufReader::new(input);
     Ok(match input.fill_buf()? {

@@ -13,14 +13,15 @@ use std::{
 
 /// The highest `--nodes` of a devnet.
 pub(crate) const DEVNET_NODE_COUNT_MAX: u16 = 16;
-/// Pause between two attempts.
+/// Delay between two attempts to open a locked data directory.
 const PAUSE: Duration = Duration::from_millis(50);
-/// The number of attempts. They take five seconds, which is as long as a starting node waits.
+/// Maximum number of attempts to open a locked data directory. They take five seconds, which is as
+/// long as a starting node waits.
 const ATTEMPTS: u32 = 100;
-/// How long a member of a devnet may take to report its status. A paused one never does.
+/// How long a member of a devnet may take to report its status. A paused process never responds.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Opens a directory, once no other process uses it.
+/// Opens the store of a data directory, and retries while another process holds its lock.
 pub(crate) fn open(datadir: &Path, options: StoreOptions) -> Result<Store, StorageError> {
     when_unlocked(|| Store::open_with(datadir, options))
 }
@@ -70,7 +71,7 @@ pub(crate) fn running_member(datadir: PathBuf) -> PathBuf {
     path.clone()
 }
 
-/// Queries members concurrently. One that is paused or runs an earlier release has no status.
+/// Queries members concurrently. A member that is paused or runs an earlier release has no status.
 fn member_statuses<'a>(datadirs: impl Iterator<Item = &'a Path>) -> Vec<Option<ClusterStatus>> {
     let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else {
         return datadirs.map(|_| None).collect();
@@ -83,10 +84,10 @@ fn member_statuses<'a>(datadirs: impl Iterator<Item = &'a Path>) -> Vec<Option<C
 /// Returns the index of the first ready member, or else of the one that has applied the most.
 fn preferred_member(statuses: &[Option<ClusterStatus>]) -> usize {
     // A removed member stays ready for a moment, but the more advanced ones no longer list it.
-    let is_removed = |own: &ClusterStatus| {
+    let is_removed = |candidate: &ClusterStatus| {
         statuses.iter().flatten().any(|other| {
-            other.applied_index > own.applied_index
-                && other.members.iter().all(|member| member.id != own.node_id)
+            other.applied_index > candidate.applied_index
+                && other.members.iter().all(|member| member.id != candidate.node_id)
         })
     };
     let ready = statuses.iter().position(|status| {

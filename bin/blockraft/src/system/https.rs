@@ -1,4 +1,4 @@
-//! The files of the RPC port's certificate.
+//! Loads the RPC server's TLS certificate and key from files.
 
 use super::text_file;
 use anyhow::bail;
@@ -8,7 +8,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The certificate in these files; `None` if there are none.
+/// Returns a source that reads the TLS certificate chain and key from the given files, or `None` if
+/// neither file is given.
 pub(crate) fn certificate(
     chain: Option<PathBuf>,
     key: Option<PathBuf>,
@@ -23,9 +24,9 @@ pub(crate) fn certificate(
 }
 
 fn read(path: &Path) -> io::Result<Vec<u8>> {
-    let named = |error: io::Error| {
+    let with_path = |error: io::Error| {
         let text = format!("cannot read {}: {error}", path.display());
         io::Error::new(error.kind(), anyhow::Error::new(error).context(text))
     };
-    text_file::read(path).map(String::into_bytes).map_err(named)
+    text_file::read(path).map(String::into_bytes).map_err(with_path)
 }

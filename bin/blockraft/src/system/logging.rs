@@ -3,9 +3,9 @@
 use tracing_subscriber::{EnvFilter, filter::filter_fn, prelude::*};
 
 /// The default of `RUST_LOG`. openraft logs every unanswered heartbeat, and errors for work that a
-/// stop ends; our own crates log the leader, unreachable members and the reason of Raft's end.
-/// jsonrpsee-core would log an error for each response that exceeds its limit, which any client can
-/// cause.
+/// shutdown cancels. Our own crates already log the leader, unreachable members and the reason why
+/// Raft stopped. jsonrpsee-core would log an error for each response that exceeds its limit, which
+/// any client can cause.
 const LOGGED: &str = "info,openraft=off,jsonrpsee=warn,jsonrpsee-core=off,hyper=warn";
 
 /// Targets in `RUST_LOG` that also select the lines of another crate, because earlier releases
@@ -13,7 +13,7 @@ const LOGGED: &str = "info,openraft=off,jsonrpsee=warn,jsonrpsee-core=off,hyper=
 const TARGET_ALIASES: [(&str, &str); 2] =
     [("blockraft_fork", "blockraft_upstream"), ("blockraft_node", "blockraft_launch")];
 
-/// Log lines go to standard error; `RUST_LOG` filters them.
+/// Starts logging to standard error, filtered by `RUST_LOG`.
 pub(crate) fn start_logging(json: bool) {
     log(LOGGED, json);
 }

@@ -1,4 +1,4 @@
-//! How a serving process gets its memory.
+//! Disables transparent huge pages for a node's process.
 
 /// Disables transparent huge pages. The allocator requests them, and the first access to one zeroes
 /// two megabytes. That costs a fifth of a node's work, because its threads access memory sparsely.

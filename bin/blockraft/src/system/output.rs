@@ -24,7 +24,8 @@ pub(crate) enum OutputFormat {
     Json,
 }
 
-/// Prints a result. A reader that stops reading (`| head`) is no failure; a full disk is.
+/// Prints a command's result to standard output. A closed pipe (`| head`) is ignored; any other
+/// write error, such as a full disk, exits the process.
 pub(crate) fn print(text: &str) {
     let mut out = io::stdout().lock();
     match writeln!(out, "{text}").and_then(|()| out.flush()) {
@@ -36,7 +37,7 @@ pub(crate) fn print(text: &str) {
     }
 }
 
-/// Prints a line of a stream of lines. Returns whether another one can be printed.
+/// Prints one line of streaming output. Returns whether standard output is still writable.
 pub(crate) fn line(text: &str) -> bool {
     let mut out = io::stdout().lock();
     writeln!(out, "{text}").and_then(|()| out.flush()).is_ok()
@@ -47,7 +48,7 @@ pub(crate) fn print_json(value: &impl Serialize) {
     print(&serde_json::to_string_pretty(value).expect("results have string keys"));
 }
 
-/// Returns a path or name as one word of a command that is printed for pasting.
+/// Quotes a path or name as one shell word, for commands that are printed for the user to paste.
 pub(crate) fn shell_word(word: impl AsRef<OsStr>) -> String {
     let word = printable(&word.as_ref().to_string_lossy());
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-./:=,+@".contains(c);
@@ -60,8 +61,8 @@ pub(crate) fn shell_word(word: impl AsRef<OsStr>) -> String {
 
 /// Styles text for a terminal. It stays plain in a pipe or a file, and with `NO_COLOR`.
 pub(crate) fn styled(text: &str, style: impl FnOnce(ContentStyle) -> ContentStyle) -> String {
-    let is_watched = io::stdout().is_terminal() && env::var_os("NO_COLOR").is_none();
-    if is_watched { style(ContentStyle::new()).apply(text).to_string() } else { text.to_owned() }
+    let use_colour = io::stdout().is_terminal() && env::var_os("NO_COLOR").is_none();
+    if use_colour { style(ContentStyle::new()).apply(text).to_string() } else { text.to_owned() }
 }
 
 /// Returns the style for headings and secondary information.
@@ -81,7 +82,7 @@ pub(crate) fn alarm(style: ContentStyle) -> ContentStyle {
 
 /// Prints progress to standard error, apart from results. Failures to print are ignored.
 pub(crate) fn progress(text: &str) {
-    let _unheard = writeln!(io::stderr(), "{text}");
+    let _ = writeln!(io::stderr(), "{text}");
 }
 
 /// Prints a warning to standard error.
@@ -167,9 +168,9 @@ mod tests {
     #[test]
     fn error_chain_prints_each_cause_once() {
         let io = || io::Error::other("disk on fire");
-        let told = anyhow::Error::new(io()).context("cannot open X: disk on fire");
-        assert_eq!(reasons(&told), "cannot open X: disk on fire");
-        let untold = Err::<(), _>(io()).context("cannot open X").unwrap_err();
-        assert_eq!(reasons(&untold), "cannot open X: disk on fire");
+        let with_repeated_cause = anyhow::Error::new(io()).context("cannot open X: disk on fire");
+        assert_eq!(reasons(&with_repeated_cause), "cannot open X: disk on fire");
+        let with_distinct_cause = Err::<(), _>(io()).context("cannot open X").unwrap_err();
+        assert_eq!(reasons(&with_distinct_cause), "cannot open X: disk on fire");
     }
 }

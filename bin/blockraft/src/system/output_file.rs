@@ -26,16 +26,16 @@ pub(crate) fn write_with<T>(
     let target = path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let pending = if is_stream(path) { None } else { create_beside(&target)? };
     let Some(mut pending) = pending else {
-        let mut draft = tempfile::tempfile()?;
-        let result = buffered(&mut draft, content)?;
-        overwrite(path, draft)?;
+        let mut temp_file = tempfile::tempfile()?;
+        let result = buffered(&mut temp_file, content)?;
+        overwrite(path, temp_file)?;
         return Ok(result);
     };
     let result = buffered(&mut pending, content)?;
-    let draft = File::open(pending.temporary_path());
+    let temp_file = File::open(pending.temporary_path());
     match pending.publish() {
         Err(StorageError::Io { source, .. }) if is_rename_refused(&source) => {
-            overwrite(path, draft?)?;
+            overwrite(path, temp_file?)?;
         }
         published => published?,
     }
@@ -49,7 +49,8 @@ pub(crate) fn is_stream(path: &Path) -> bool {
         || path.metadata().is_ok_and(|metadata| !metadata.is_file())
 }
 
-/// Writes directly to `path`, without a draft. A regular file is synced with its name.
+/// Writes directly to `path`, without a temporary file. A regular file is synced together with its
+/// directory entry.
 #[expect(clippy::disallowed_methods, reason = "the path cannot be replaced by a rename")]
 pub(crate) fn write_in_place<T>(
     path: &Path,
@@ -112,9 +113,9 @@ fn is_rename_refused(error: &io::Error) -> bool {
     matches!(error.kind(), ResourceBusy | CrossesDevices | PermissionDenied)
 }
 
-fn overwrite(path: &Path, mut draft: File) -> anyhow::Result<()> {
-    draft.rewind()?;
-    write_in_place(path, |out| Ok(io::copy(&mut draft, out).map(drop)?))
+fn overwrite(path: &Path, mut temp_file: File) -> anyhow::Result<()> {
+    temp_file.rewind()?;
+    write_in_place(path, |out| Ok(io::copy(&mut temp_file, out).map(drop)?))
 }
 
 #[cfg(test)]

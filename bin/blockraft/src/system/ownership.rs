@@ -1,5 +1,5 @@
-//! Keeps the owner of a data directory when root runs a command in it. The service runs as that
-//! owner, and could not open files of root's.
+//! Preserves the ownership of a data directory's files when root runs a command in it. The service
+//! runs as the directory's owner, and could not open root-owned files.
 
 use super::output;
 use nix::{
@@ -13,7 +13,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Gives root's files in a directory to the directory's owner when it is dropped.
+/// A guard that, when dropped, reassigns root-owned files in a data directory to the directory's
+/// owner.
 #[derive(Debug)]
 pub(crate) struct OwnerGuard {
     datadir: PathBuf,
@@ -22,14 +23,17 @@ pub(crate) struct OwnerGuard {
 }
 
 impl OwnerGuard {
-    /// Notes the owner of a directory. `None` if it does not exist or belongs to root.
+    /// Records the owner of a data directory. Returns `None` if the directory does not exist or
+    /// belongs to root.
     pub(crate) fn of(datadir: &Path) -> Option<Self> {
         let metadata = fs::metadata(datadir).ok().filter(|metadata| metadata.uid() != 0)?;
         Some(Self { datadir: datadir.to_owned(), user: metadata.uid(), group: metadata.gid() })
     }
 
-    /// The owner can swap entries meanwhile. So each is opened through its parent's handle without
-    /// following links, and a file with a second name is left alone.
+    /// Recursively reassigns root-owned entries to the directory's owner.
+    ///
+    /// The owner can replace entries concurrently, so each is opened through its parent's handle
+    /// without following links, and a file with several hard links is skipped.
     fn restore(&self, entry: &File, path: &Path) -> io::Result<()> {
         let metadata = entry.metadata()?;
         if metadata.uid() == 0 && (metadata.is_dir() || metadata.nlink() == 1) {

@@ -1,4 +1,4 @@
-//! Local ports: their names, and checks that they are free.
+//! Parses and selects local listen addresses, and checks that their ports are free.
 
 use anyhow::Context;
 use nix::errno::Errno;
@@ -7,7 +7,7 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener},
 };
 
-/// The loopback address at `base + offset`.
+/// Returns the loopback address with port `base + offset`.
 pub(crate) fn loopback(base: u16, offset: u16) -> anyhow::Result<SocketAddr> {
     let port = base
         .checked_add(offset)
@@ -20,7 +20,7 @@ pub(crate) fn check_free(address: SocketAddr, flag: &str) -> anyhow::Result<()> 
     TcpListener::bind(address).map(drop).map_err(|error| bind_error(error, address, flag))
 }
 
-/// Explains a failure to listen. `flag` sets the port.
+/// Adds advice to a failure to bind `address`. `flag` is the command-line flag that sets its port.
 pub(crate) fn bind_error(error: io::Error, address: SocketAddr, flag: &str) -> anyhow::Error {
     let context = match error.kind() {
         io::ErrorKind::AddrInUse => {
@@ -31,8 +31,8 @@ pub(crate) fn bind_error(error: io::Error, address: SocketAddr, flag: &str) -> a
     anyhow::Error::new(error).context(context)
 }
 
-/// A free loopback address whose port is none of `chosen`, which are not bound yet. Tools find
-/// those in the same way.
+/// Returns a free loopback address whose port is not in `chosen`. Those ports are not bound yet,
+/// and tools pick them in the same way, so the kernel could return one again.
 pub(crate) fn any_free(chosen: &[u16]) -> anyhow::Result<SocketAddr> {
     loop {
         let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
@@ -71,7 +71,7 @@ pub(crate) fn reachable(address: SocketAddr) -> SocketAddr {
     (ip, address.port()).into()
 }
 
-/// The address of a port of this machine.
+/// Parses a listen address: an IP address or `localhost`, and a port.
 pub(crate) fn parse_listen(text: &str) -> Result<SocketAddr, String> {
     let local = text.strip_prefix("localhost:").map(|port| format!("127.0.0.1:{port}"));
     let address = local.as_deref().unwrap_or(text).parse();

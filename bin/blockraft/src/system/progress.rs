@@ -39,7 +39,7 @@ impl Progress {
         Self { verb, total, bar, started: now, shown: now }
     }
 
-    /// Reports the blocks and the gas that are done.
+    /// Updates the display with the number of blocks and the gas processed so far.
     pub(crate) fn show(&mut self, blocks: u64, gas: u64) {
         let interval = if self.bar.is_some() { BAR_INTERVAL } else { LINE_INTERVAL };
         if self.shown.elapsed() < interval {
@@ -67,28 +67,29 @@ impl Progress {
 
 /// Returns a callback that prints how far a copy has come, every few seconds: `saved 40%, 2m left`.
 pub(crate) fn copy_progress(verb: &'static str) -> impl FnMut(transfer::Progress) + Send {
-    let started = Instant::now();
-    let mut shown = Instant::now();
+    let started_at = Instant::now();
+    let mut last_shown_at = Instant::now();
     move |progress| {
-        if shown.elapsed() >= LINE_INTERVAL {
-            shown = Instant::now();
-            let left = progress.seconds_left(0, started.elapsed());
+        if last_shown_at.elapsed() >= LINE_INTERVAL {
+            last_shown_at = Instant::now();
+            let left = progress.seconds_left(0, started_at.elapsed());
             output::progress(&format!("{verb} {}", percent_and_time(progress.percent(), left)));
         }
     }
 }
 
-/// `40%, 2m left`
+/// Formats a percentage and the remaining time: `40%, 2m left`.
 pub(crate) fn percent_and_time(percent: u8, seconds_left: Option<u64>) -> String {
     let left = seconds_left.map(|seconds| format!(", {} left", format_duration(seconds as f64)));
     format!("{percent}%{}", left.unwrap_or_default())
 }
 
-/// The speed of a run: `imported 600 blocks 3,540 blk/s 720.4 Mgas/s`.
-pub(crate) fn speed(verb: &str, blocks: u64, gas: u64, took: Duration) -> String {
-    line(verb, blocks, None, gas, took)
+/// Formats the throughput of a finished run: `imported 600 blocks 3,540 blk/s 720.4 Mgas/s`.
+pub(crate) fn speed(verb: &str, blocks: u64, gas: u64, elapsed: Duration) -> String {
+    line(verb, blocks, None, gas, elapsed)
 }
 
+/// Formats a progress line:
 /// `imported 12,400/50,000 blocks 24.8% 310 blk/s 1.9 Ggas/s eta 2m`
 fn line(verb: &str, blocks: u64, total: Option<u64>, gas: u64, elapsed: Duration) -> String {
     let seconds = elapsed.as_secs_f64().max(1e-3);
@@ -159,8 +160,8 @@ mod tests {
             (7, None, 0, 2, "imported 7 blocks 4 blk/s"),
             (10, Some(1_000_000), 0, 10, "imported 10/1,000,000 blocks 0.0% 1 blk/s eta 277h46m"),
         ];
-        for (blocks, total, gas, took, expected) in rows {
-            assert_eq!(line("imported", blocks, total, gas, seconds(took)), expected);
+        for (blocks, total, gas, elapsed, expected) in rows {
+            assert_eq!(line("imported", blocks, total, gas, seconds(elapsed)), expected);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! SIGINT and SIGTERM, and the end of a parent process.
+//! Handles requests to stop: SIGINT, SIGTERM, and the exit of the parent process.
 
 use std::{
     io::{self, Read},
@@ -15,12 +15,12 @@ use tokio::{
 
 /// Whether a node is starting, so that no task waits for [`stop_requested`] yet.
 static IS_STARTING: AtomicBool = AtomicBool::new(false);
-/// Holds a signal that arrived outside a start until [`stop_requested`] takes it.
+/// Holds a signal that arrived outside start-up until [`stop_requested`] takes it.
 static SIGNALLED: Notify = Notify::const_new();
-/// The temporary directory that this start has created.
+/// The temporary directory that was created during start-up.
 static TEMPORARY_DIRECTORY: OnceLock<PathBuf> = OnceLock::new();
 
-/// Registers the process's temporary directory, which is removed if a signal ends the start.
+/// Registers the process's temporary directory, which is removed if a signal interrupts start-up.
 pub(crate) fn remove_if_start_is_interrupted(path: PathBuf) {
     TEMPORARY_DIRECTORY.get_or_init(|| path);
 }
@@ -28,7 +28,7 @@ pub(crate) fn remove_if_start_is_interrupted(path: PathBuf) {
 /// Makes SIGINT and SIGTERM end the process at once, with exit code 0, until the next call of
 /// [`stop_requested`].
 ///
-/// A start may be interrupted anywhere. The default action is not enough: the kernel drops
+/// Start-up may be interrupted at any point. The default action is not enough: the kernel drops
 /// unhandled signals to PID 1, and a process that starts its node again has replaced that action.
 pub(crate) fn exit_during_start() {
     static WATCH: Once = Once::new();
@@ -43,13 +43,13 @@ pub(crate) fn exit_during_start() {
     });
 }
 
-/// Installs the handlers, and waits for signals on a thread of its own, because a start blocks.
+/// Installs the handlers, and waits for signals on a thread of its own, because start-up blocks.
 fn spawn_watch() -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
-    let (mut interrupt, mut terminate) = {
-        let _context = runtime.enter();
-        (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?)
-    };
+    let runtime_context = runtime.enter();
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    drop(runtime_context);
     let watch = async move {
         loop {
             tokio::select! {
@@ -74,8 +74,8 @@ fn spawn_watch() -> io::Result<()> {
     thread.spawn(move || runtime.block_on(watch)).map(drop)
 }
 
-/// Completes at the first SIGINT or SIGTERM since this call, or, if asked, when standard input
-/// ends.
+/// Completes at the first SIGINT or SIGTERM since this call, or, with `exit_with_parent`, when
+/// standard input is closed.
 pub(crate) fn stop_requested(exit_with_parent: bool) -> impl Future<Output = io::Result<()>> {
     let interrupt = signal(SignalKind::interrupt());
     let terminate = signal(SignalKind::terminate());
@@ -132,16 +132,16 @@ pub(crate) async fn interrupted_again() -> io::Result<()> {
 /// Completes when standard input is closed. It reads on a detached thread, because the runtime
 /// would wait at shutdown for one of its own reads, for as long as the parent keeps the pipe open.
 async fn parent_gone() {
-    let (gone, ended) = oneshot::channel();
+    let (closed_sender, closed) = oneshot::channel();
     let reader = std::thread::Builder::new().name("parent-watch".to_owned()).spawn(move || {
         let mut byte = [0u8; 1];
         while matches!(io::stdin().read(&mut byte), Ok(n) if n > 0) {}
         // The receiver is gone if a signal came first.
-        let _ = gone.send(());
+        let _ = closed_sender.send(());
     });
     match reader {
-        // An error means that the thread is gone, and with it the way to know.
-        Ok(_) => ended.await.unwrap_or(()),
+        // An error means that the reader thread has exited, so the parent can no longer be watched.
+        Ok(_) => closed.await.unwrap_or(()),
         Err(error) => {
             tracing::warn!(
                 %error,

@@ -5,7 +5,7 @@ use std::{path::Path, process::Command};
 
 fn run_steps(steps: &[&str]) {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/clients/run.sh");
-    // Its output goes straight to the terminal: a skip must be seen without `--nocapture`.
+    // The script's output is not captured, so that a skip is visible without `--nocapture`.
     let status = Command::new("bash")
         .arg(script)
         .arg(env!("CARGO_BIN_EXE_blockraft"))

@@ -1,4 +1,4 @@
-//! A cluster of real processes: killed, restarted, fed with rubbish, and checked.
+//! Tests of clusters of real processes, including kills, restarts and invalid input.
 #![expect(clippy::disallowed_methods, reason = "tests of real processes read clocks")]
 
 mod address;

@@ -10,14 +10,14 @@ use tempfile::TempDir;
 /// pass, see `docs/conformance.md`.
 const SLOW: [&str; 3] = ["/CALLBlake2f_MaxRounds.json", "/loopExp.json", "/loopMul.json"];
 
-/// A folder of a pack, unpacked.
+/// A folder of test fixtures, unpacked from a pack into a temporary directory.
 struct Suite {
     name: String,
     folder: TempDir,
 }
 
 impl Suite {
-    /// `None` where the pack is not on this machine.
+    /// Unpacks a folder of a pack. Returns `None` if the pack is not on this machine.
     fn unpack(pack: &str, folder: &str) -> Option<Self> {
         let target = tempfile::tempdir().unwrap();
         let within = format!("/{folder}/");
@@ -29,7 +29,7 @@ impl Suite {
     }
 
     /// Runs the whole pack and returns the output. Every test must pass or be an expected failure.
-    fn check(&self, command: &str, arguments: &[&str], at_least: usize) -> String {
+    fn check(&self, command: &str, arguments: &[&str], passed_count_min: usize) -> String {
         // The suites use every core. A lower priority keeps them from starving the clusters of
         // other tests.
         let output = Command::new("nice")
@@ -42,7 +42,7 @@ impl Suite {
         let excused = excused();
         let mut passed = 0;
         let mut failed = 0;
-        let mut wrong = Vec::new();
+        let mut unexpected_failures = Vec::new();
         let (lines, sum) = text.trim_end().rsplit_once('\n').expect("tests, then their sum");
         for line in lines.lines() {
             let verdict: serde_json::Value = serde_json::from_str(line).unwrap();
@@ -53,19 +53,24 @@ impl Suite {
             }
             failed += 1;
             if !excused.iter().any(|excused| name.contains(excused)) {
-                wrong.push(line.to_owned());
+                unexpected_failures.push(line.to_owned());
             }
         }
         println!("{}: {sum}", self.name);
         assert_eq!(sum, format!("{passed} passed, {failed} failed"), "the last line is the sum");
-        let some = &wrong[..wrong.len().min(10)];
-        assert!(wrong.is_empty(), "{}: {} failed: {some:#?}", self.name, wrong.len());
-        assert!(passed >= at_least, "{}: only {passed} tests were run", self.name);
+        let first_failures = &unexpected_failures[..unexpected_failures.len().min(10)];
+        assert!(
+            unexpected_failures.is_empty(),
+            "{}: {} failed: {first_failures:#?}",
+            self.name,
+            unexpected_failures.len()
+        );
+        assert!(passed >= passed_count_min, "{}: only {passed} tests were run", self.name);
         text
     }
 }
 
-/// Parts of the names of tests that other clients excuse too.
+/// Returns the name fragments of the tests that are expected to fail, as they do in other clients.
 fn excused() -> BTreeSet<String> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/conformance.md");
     let text = fs::read_to_string(root).unwrap();
@@ -74,12 +79,12 @@ fn excused() -> BTreeSet<String> {
     names.map(|(name, _)| name.to_owned()).collect()
 }
 
-/// Alone, and the same with four executors.
-fn check(command: &str, pack: &str, folder: &str, at_least: usize) {
+/// Runs a suite with one executor and with four, and asserts that the output is the same.
+fn check(command: &str, pack: &str, folder: &str, passed_count_min: usize) {
     let Some(suite) = Suite::unpack(pack, folder) else { return };
-    let alone = suite.check(command, &[], at_least);
-    let shared = suite.check(command, &["--executors", "4"], at_least);
-    assert!(alone == shared, "{}: four executors print something else", suite.name);
+    let serial = suite.check(command, &[], passed_count_min);
+    let parallel = suite.check(command, &["--executors", "4"], passed_count_min);
+    assert!(serial == parallel, "{}: four executors print something else", suite.name);
 }
 
 #[test]
@@ -98,7 +103,7 @@ fn block_tests_of_every_fork_pass() {
     check("blocktest", "eest-blockchain.tar.zst", "blockchain_tests", 17_199);
 }
 
-/// Alone without the access lists that come with the blocks, with four executors by them.
+/// A single executor ignores the blocks' access lists, and four executors use them.
 #[test]
 fn block_tests_of_amsterdam_pass() {
     check("blocktest", "amsterdam.tar.zst", "blockchain_tests", 3_795);
@@ -117,9 +122,9 @@ fn full_block_benchmark_fixtures_pass() {
 #[test]
 fn conflicting_transaction_blocks_pass_with_any_executor_and_thread_count() {
     let Some(suite) = Suite::unpack("conflict-blocks.tar.zst", "blockchain_tests") else { return };
-    let alone = suite.check("blocktest", &["--threads", "1"], 61);
+    let serial = suite.check("blocktest", &["--threads", "1"], 61);
     for arguments in [["--executors", "2"], ["--executors", "4"], ["--threads", "3"]] {
-        assert!(alone == suite.check("blocktest", &arguments, 61), "{arguments:?}");
+        assert!(serial == suite.check("blocktest", &arguments, 61), "{arguments:?}");
     }
 }
 

@@ -1,4 +1,4 @@
-//! `blockraft db` as an operator runs it: exit codes, JSON, a bit flipped on disk.
+//! Tests the exit codes and JSON output of `blockraft db`, including after a bit flip on disk.
 
 use alloy_primitives::{Address, address, keccak256};
 use std::{

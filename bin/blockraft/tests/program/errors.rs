@@ -1,4 +1,4 @@
-//! The errors of failing requests, in geth's and in anvil's form.
+//! Tests the errors of failing RPC requests, in geth's and in anvil's dialect.
 
 use crate::cluster::harness::blockraft;
 use blockraft_test_support::{NodeProcess, RpcClient, free_ports};
@@ -8,8 +8,8 @@ use std::path::Path;
 const SENDER: &str = "0xf39fd6e51aad88f6f4ce6ab8827279cfffb92266";
 const STRANGER: &str = "0x00000000000000000000000000000000000000aa";
 
-/// A method, its parameters, and the start of geth's and the whole of anvil's error, each as "code
-/// message".
+/// A failing request: its method, its parameters, the prefix of geth's error, and anvil's whole
+/// error. Errors have the form "code message".
 type Case = (&'static str, Value, &'static str, &'static str);
 
 /// Starts a node whose sender has used nonce 0, and has nonce 1 in the pool.

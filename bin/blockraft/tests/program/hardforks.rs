@@ -1,5 +1,5 @@
-//! The product's defaults and tools work on every hard fork that `--hardfork` offers, or name the
-//! fork that they need.
+//! Tests that defaults and tools work on every hardfork that `--hardfork` offers, or name the
+//! hardfork that they need.
 
 use crate::cluster::harness::{Devnet, blockraft};
 use alloy_primitives::{Address, U64, U256};
@@ -9,10 +9,10 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use std::process::Output;
 
-/// The oldest fork on which the contracts of the generated workload run.
+/// The oldest hardfork on which the contracts of the generated workload run.
 const WORKLOAD_FORK: Hardfork = Hardfork::Shanghai;
 
-/// A node of `dev` or `anvil`.
+/// A running `dev` or `anvil` node, named by its command line.
 struct Node {
     name: String,
     port: u16,
@@ -21,8 +21,8 @@ struct Node {
 }
 
 impl Node {
-    fn start(command: &str, fork: Hardfork) -> Self {
-        Self::start_with(&[command, "--hardfork", fork.name()])
+    fn start(command: &str, hardfork: Hardfork) -> Self {
+        Self::start_with(&[command, "--hardfork", hardfork.name()])
     }
 
     fn start_with(flags: &[&str]) -> Self {
@@ -70,23 +70,23 @@ impl Node {
     }
 }
 
-/// Checks that a command has succeeded, or has named the fork that it needs.
-fn check_outcome(fork: Hardfork, output: &Output) {
-    assert_eq!(output.status.success(), fork >= WORKLOAD_FORK, "{fork}: {output:?}");
-    let names_fork = String::from_utf8_lossy(&output.stderr).contains("needs Shanghai");
-    assert_eq!(names_fork, fork < WORKLOAD_FORK, "{fork}: {output:?}");
+/// Checks that a command has succeeded, or has named the hardfork that it needs.
+fn check_outcome(hardfork: Hardfork, output: &Output) {
+    assert_eq!(output.status.success(), hardfork >= WORKLOAD_FORK, "{hardfork}: {output:?}");
+    let names_hardfork = String::from_utf8_lossy(&output.stderr).contains("needs Shanghai");
+    assert_eq!(names_hardfork, hardfork < WORKLOAD_FORK, "{hardfork}: {output:?}");
 }
 
-/// Returns the forks that `dev`, `devnet`, `genesis` and `replay` offer.
+/// Returns the hardforks that `dev`, `devnet`, `genesis` and `replay` offer.
 fn forks_of_dev() -> impl Iterator<Item = Hardfork> {
-    Hardfork::required().filter(|fork| *fork >= Hardfork::Paris)
+    Hardfork::required().filter(|hardfork| *hardfork >= Hardfork::Paris)
 }
 
 #[test]
 fn default_gas_and_fees_work_on_every_hardfork() {
-    let of_anvil = Hardfork::all().map(|fork| ("anvil", fork));
-    for (command, fork) in forks_of_dev().map(|fork| ("dev", fork)).chain(of_anvil) {
-        let node = Node::start(command, fork);
+    let anvil_cases = Hardfork::all().map(|hardfork| ("anvil", hardfork));
+    for (command, hardfork) in forks_of_dev().map(|hardfork| ("dev", hardfork)).chain(anvil_cases) {
+        let node = Node::start(command, hardfork);
         node.check_defaults(json!({ "to": Address::repeat_byte(0x51), "value": "0x1" }));
         // Stores a slot, and returns 256 bytes of code.
         node.check_defaults(json!({ "data": "0x60016000556101006000f3" }));
@@ -96,13 +96,13 @@ fn default_gas_and_fees_work_on_every_hardfork() {
 
 #[test]
 fn load_works_on_every_hardfork_or_names_the_one_it_needs() {
-    // anvil has smaller blocks, and forks without EIP-1559.
-    let of_anvil = [Hardfork::Frontier, Hardfork::NEWEST].map(|fork| ("anvil", fork));
-    for (command, fork) in forks_of_dev().map(|fork| ("dev", fork)).chain(of_anvil) {
-        let node = Node::start(command, fork);
+    // anvil has smaller blocks, and hardforks without EIP-1559.
+    let anvil_cases = [Hardfork::Frontier, Hardfork::NEWEST].map(|hardfork| ("anvil", hardfork));
+    for (command, hardfork) in forks_of_dev().map(|hardfork| ("dev", hardfork)).chain(anvil_cases) {
+        let node = Node::start(command, hardfork);
         let url = format!("http://127.0.0.1:{}", node.port);
         let mut load = blockraft(&["load", "--rpc", &url, "--tps", "40", "--seconds", "1"]);
-        check_outcome(fork, &load.output().unwrap());
+        check_outcome(hardfork, &load.output().unwrap());
         node.check_receipts();
     }
 }
@@ -126,13 +126,16 @@ fn devnet_load_works_on_the_newest_hardfork() {
 
 #[test]
 fn generated_replay_works_on_every_hardfork_or_names_the_one_it_needs() {
-    for fork in forks_of_dev() {
+    for hardfork in forks_of_dev() {
         let folder = tempfile::tempdir().unwrap();
-        let flags = ["replay", "--repeats", "1", "--generate", "1", "--hardfork", fork.name()];
-        check_outcome(fork, &blockraft(&flags).arg("--pack").arg(folder.path()).output().unwrap());
-        if fork == Hardfork::NEWEST {
+        let flags = ["replay", "--repeats", "1", "--generate", "1", "--hardfork", hardfork.name()];
+        check_outcome(
+            hardfork,
+            &blockraft(&flags).arg("--pack").arg(folder.path()).output().unwrap(),
+        );
+        if hardfork == Hardfork::NEWEST {
             let saved = blockraft(&["replay", "--repeats", "1"]).arg(folder.path()).output();
-            check_outcome(fork, &saved.unwrap());
+            check_outcome(hardfork, &saved.unwrap());
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Chain files into data directories and out again, as an operator does it.
+//! Tests importing chain files into data directories and exporting them, with the operator's
+//! commands.
 
 mod branches;
 mod chains;

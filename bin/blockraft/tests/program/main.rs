@@ -1,4 +1,4 @@
-//! The program as its users run it, and the house rules of the tree.
+//! End-to-end tests of the `blockraft` binary, and checks of the repository's conventions.
 
 #![allow(clippy::disallowed_methods, reason = "tests write their own files")]
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking, in its helpers too")]

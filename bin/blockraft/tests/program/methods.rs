@@ -1,5 +1,5 @@
 //! Tests that enumerate the declared RPC methods, in combination with blocks, fields and lists.
-//! A new method that one of them concerns fails it until the test has parameters for it.
+//! A new method fails each test that applies to it until that test has parameters for it.
 
 mod blocks;
 mod calls;

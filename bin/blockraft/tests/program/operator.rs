@@ -1,5 +1,5 @@
-//! The commands with which an operator begins a chain and looks after it, with the mistakes that
-//! operators make.
+//! Tests of the commands with which an operator creates and maintains a chain, including common
+//! mistakes.
 
 use crate::cluster::harness::{blockraft, free_ports};
 use blockraft_test_support::{NodeProcess, skip};
@@ -19,7 +19,7 @@ fn run(folder: &Path, line: &str) -> (bool, String) {
     (output.status.success(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
 }
 
-/// Writes `genesis.json` with the `genesis` command, and changes it.
+/// Writes `genesis.json` from the output of the `genesis` command, after applying `change` to it.
 fn write_genesis(folder: &Path, change: impl FnOnce(&mut Value)) {
     let (ok, text) = run(folder, &format!("genesis --chain-id 4711 --fund {RICH}=1.5"));
     assert!(ok, "{text}");
@@ -28,7 +28,7 @@ fn write_genesis(folder: &Path, change: impl FnOnce(&mut Value)) {
     fs::write(folder.join("genesis.json"), genesis.to_string()).unwrap();
 }
 
-/// Starts a cluster of one, and waits until `status --ready` at its plain address succeeds.
+/// Starts a single-member cluster, and waits until `status --ready` at its plain address succeeds.
 fn start_node(folder: &Path, flags: &str) -> (NodeProcess, u16) {
     let port = free_ports(2);
     let rpc = format!("127.0.0.1:{port}");
@@ -113,14 +113,14 @@ fn fork_trusts_a_private_ca_after_a_redirect_from_http() {
     use crate::fork::providers::{failed_fork, serve};
     let dir = tempfile::tempdir().unwrap();
     write_genesis(dir.path(), |_| {});
-    let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
-    fs::write(dir.path().join("tls.pem"), made.cert.pem()).unwrap();
-    fs::write(dir.path().join("tls.key"), made.signing_key.serialize_pem()).unwrap();
+    let identity = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+    fs::write(dir.path().join("tls.pem"), identity.cert.pem()).unwrap();
+    fs::write(dir.path().join("tls.key"), identity.signing_key.serialize_pem()).unwrap();
     let (_node, port) =
         start_node(dir.path(), "--datadir data --http.tls-cert tls.pem --http.tls-key tls.key");
     let (redirect, _requests) = serve(format!("308 X\r\nLocation: https://localhost:{port}"));
     for (file, expected) in [("tls.pem", "beyond the head"), ("absent.pem", "UnknownIssuer")] {
-        let output = failed_fork(&redirect, ("SSL_CERT_FILE", dir.path().join(file).as_os_str()));
+        let output = failed_fork(&redirect, "SSL_CERT_FILE", dir.path().join(file).as_os_str());
         assert!(output.contains(expected), "{output}");
     }
 }

@@ -1,4 +1,4 @@
-//! Readiness probes over HTTPS.
+//! Tests of readiness probes over HTTPS.
 
 // Other systems ignore `SSL_CERT_FILE`.
 #![cfg(target_os = "linux")]

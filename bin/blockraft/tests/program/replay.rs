@@ -11,10 +11,11 @@ use std::{
 };
 use tempfile::TempDir;
 
-/// Plain transfers, contracts before London, and Cancun.
+/// Numbers of three mainnet blocks: one with plain value transfers, one with contract calls before
+/// London, and one from Cancun.
 const BLOCKS: [&str; 3] = ["3356896", "9069000", "19923400"];
 
-/// Files that blocks share.
+/// The files of the pack that all blocks share.
 const ABOVE: [&str; 3] = ["bytecodes.json", "block_hashes.bincode", "block_hashes_older.json"];
 
 fn replay(arguments: &[&str], dirs: &[&Path]) -> Output {
@@ -30,7 +31,7 @@ fn text(output: &Output) -> String {
     String::from_utf8(output.stdout.clone()).unwrap()
 }
 
-/// Unpacks parts of the pack; `None` where it is not on this machine.
+/// Unpacks parts of the pack of mainnet blocks. Returns `None` if it is not on this machine.
 fn unpack(parts: &[&str]) -> Option<TempDir> {
     let target = tempfile::tempdir().unwrap();
     let is_wanted = |name: &str| parts.iter().any(|part| Path::new(name).starts_with(part));
@@ -130,7 +131,7 @@ fn generated_blocks_replay_from_an_archive_that_is_never_overwritten() {
     assert!(String::from_utf8_lossy(&generate().stderr).contains("is not empty"));
 }
 
-/// A copy of a block to tamper with, codes and all.
+/// A temporary copy of a block's files and the shared files, which a test can modify.
 struct Copy {
     folder: PathBuf,
     _root: TempDir,
@@ -171,8 +172,8 @@ impl Copy {
 fn replay_reports_result_mismatches() {
     let parts = BLOCKS.map(|block| format!("pevm/complete/{block}"));
     let mut parts: Vec<&str> = parts.iter().map(String::as_str).collect();
-    let above = ABOVE.map(|file| format!("pevm/{file}"));
-    parts.extend(above.iter().map(String::as_str));
+    let shared_files = ABOVE.map(|file| format!("pevm/{file}"));
+    parts.extend(shared_files.iter().map(String::as_str));
     let Some(pack) = unpack(&parts) else { return };
     let pack = pack.path();
     let zeros = format!("0x{}", "0".repeat(64));
@@ -188,7 +189,7 @@ fn replay_reports_result_mismatches() {
         let complaint = copy.complaint();
         assert!(complaint.contains(field), "{field}: {complaint}");
     }
-    // A sender whose nonce is another: the first of its transactions may not run.
+    // With a wrong nonce in the pre-state, the sender's first transaction is invalid.
     let copy = Copy::of(pack, "3356896");
     let mut first = String::new();
     copy.edit("block.json", |block| {
@@ -197,7 +198,7 @@ fn replay_reports_result_mismatches() {
     copy.edit("pre_state.json", |state| state[&first]["nonce"] = json!(9_999_999));
     let complaint = copy.complaint();
     assert!(complaint.starts_with("block 3356896: FAILED: transaction 0 (0x"), "{complaint}");
-    // Without the code of a contract that is called.
+    // The code of a called contract is missing.
     let copy = Copy::of(pack, "9069000");
     fs::write(copy.folder.join("../bytecodes.json"), "{}").unwrap();
     let complaint = copy.complaint();

@@ -1,4 +1,4 @@
-//! Chains that began under Clique, IBFT or QBFT: their genesis files, their import, and the
+//! Tests chains that began under Clique, IBFT or QBFT: their genesis files, their import, and the
 //! take-over.
 
 mod clients;

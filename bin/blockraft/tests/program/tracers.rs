@@ -1,5 +1,6 @@
-//! Every tracer and trace format agrees with the receipt and has the same frames, on every hard
-//! fork. `BLOCKRAFT_TRACER_SEED=N` selects other transactions and another sample of state tests.
+//! Tests that every tracer and trace format agrees with the receipt and has the same frames, on
+//! every hardfork. `BLOCKRAFT_TRACER_SEED=N` selects other transactions and another sample of state
+//! tests.
 
 mod agreement;
 mod frames;
@@ -19,7 +20,7 @@ use tempfile::TempDir;
 /// The chain id of the public state tests.
 const CHAIN_ID: u64 = 1;
 
-/// A development node that has a hard fork from block 0 on, and mines on request.
+/// A development node that runs one hardfork from block 0 on, and mines on request.
 struct Chain {
     fork: Hardfork,
     client: RpcClient,
@@ -28,10 +29,10 @@ struct Chain {
 }
 
 impl Chain {
-    fn start(fork: Hardfork, accounts: BTreeMap<Address, GenesisAccount>) -> Self {
+    fn start(hardfork: Hardfork, accounts: BTreeMap<Address, GenesisAccount>) -> Self {
         let built_in = ClusterGenesis::from_json(include_str!("../../../../genesis/dev.json"));
         let mut genesis = Genesis {
-            config: network(fork.name(), CHAIN_ID).unwrap(),
+            config: network(hardfork.name(), CHAIN_ID).unwrap(),
             gas_limit: 1_000_000_000,
             ..built_in.unwrap().to_genesis()
         };
@@ -47,10 +48,10 @@ impl Chain {
         let mut process = NodeProcess::spawn(&mut command);
         let client = process.wait_for_rpc(port);
         client.call("evm_setAutomine", json!([false]));
-        Self { fork, client, _process: process, _folder: folder }
+        Self { fork: hardfork, client, _process: process, _folder: folder }
     }
 
-    /// Sends calls that must succeed as batches, and returns their results.
+    /// Sends calls in JSON-RPC batches, and returns their results. Every call must succeed.
     fn batch(&self, calls: impl IntoIterator<Item = (&'static str, Value)>) -> Vec<Value> {
         let request = |(method, params)| json!({ "jsonrpc": "2.0", "id": 1, "method": method, "params": params });
         let requests: Vec<Value> = calls.into_iter().map(request).collect();
@@ -73,7 +74,7 @@ impl Chain {
     }
 }
 
-/// Returns the items of an array; none if the value is absent.
+/// Returns the items of a JSON array, or an empty slice for any other value.
 fn list(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
@@ -88,16 +89,16 @@ fn random_generator() -> SmallRng {
 #[test]
 fn tracers_agree_on_generated_transactions_on_every_hardfork() {
     let mut rng = random_generator();
-    for fork in Hardfork::required() {
-        let scenario = generator::generate(fork, &mut rng);
-        let chain = Chain::start(fork, scenario.accounts);
+    for hardfork in Hardfork::required() {
+        let scenario = generator::generate(hardfork, &mut rng);
+        let chain = Chain::start(hardfork, scenario.accounts);
         let raw = scenario.transactions.iter();
         chain.batch(raw.map(|raw| ("eth_sendRawTransaction", json!([raw]))));
         let block = chain.mine();
-        assert_eq!(list(&block["transactions"]).len(), scenario.transactions.len(), "{fork}");
+        assert_eq!(list(&block["transactions"]).len(), scenario.transactions.len(), "{hardfork}");
         let frames = agreement::check_block(&chain, &block, "generated");
         for kind in ["CALL", "CALLCODE", "CREATE", "SELFDESTRUCT"] {
-            assert!(frames.iter().any(|frame| frame.kind == kind), "{fork} has no {kind}");
+            assert!(frames.iter().any(|frame| frame.kind == kind), "{hardfork} has no {kind}");
         }
     }
 }

@@ -1,5 +1,5 @@
-//! The shell blocks of `README.md` and `docs/tutorial.md`. The tests of `bench` run those of its
-//! README.
+//! Tests the shell blocks of `README.md` and `docs/tutorial.md`. The tests of `bench` run those of
+//! its README.
 
 use crate::cluster::harness::BLOCKRAFT;
 use blockraft_test_support::{free_ports, run_script, shell_lines};

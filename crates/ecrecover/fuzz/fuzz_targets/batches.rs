@@ -1,4 +1,4 @@
-//! Batches out of any bytes against libsecp256k1.
+//! Fuzzes batched key recovery against libsecp256k1.
 
 #![no_main]
 
@@ -6,15 +6,16 @@
 mod inputs;
 
 use alloy_primitives::B256;
-use blockraft_ecrecover::Recoverer;
+use blockraft_ecrecover::SignatureRecoverer;
 use libfuzzer_sys::fuzz_target;
 use std::sync::LazyLock;
 
-static RECOVERER: LazyLock<Recoverer> = LazyLock::new(|| Recoverer::new(B256::ZERO));
+static RECOVERER: LazyLock<SignatureRecoverer> =
+    LazyLock::new(|| SignatureRecoverer::new(B256::ZERO));
 
 fuzz_target!(|bytes: &[u8]| {
-    let signed = inputs::batch(bytes);
-    for (signed, key) in signed.iter().zip(RECOVERER.keys(&signed)) {
-        assert_eq!(key, signed.recover(), "{signed:?}");
+    let signed = inputs::batch_from_bytes(bytes);
+    for (signed, key) in signed.iter().zip(RECOVERER.recover_keys(&signed)) {
+        assert_eq!(key, signed.recover_key(), "{signed:?}");
     }
 });

@@ -35,7 +35,7 @@ pub(super) fn entries() -> Vec<Entry<3>> {
     points.into_iter().map(Entry::new).collect()
 }
 
-/// `a - b`, both below p.
+/// Returns `a - b` modulo p, for operands below p.
 fn minus(a: U256, b: U256) -> U256 {
     a.add_mod(PRIME - b, PRIME)
 }

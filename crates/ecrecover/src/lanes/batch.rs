@@ -2,29 +2,29 @@
 //! that they share inversions.
 
 use super::{
-    Anchor,
+    AccumulatorAnchor,
     field::{Element, invert_all, square_roots},
     points::{Point, Sum},
     table::{Entry, read, with_signs},
 };
 use crate::{
-    outcome::{Outcome, Task},
     prime::{BETA, GENERATOR, PRIME},
+    recovery_task::{KeyRecoveryOutcome, KeyRecoveryTask},
     scalar::{DIGIT_TABLE, DIGITS, STORED, WINDOW_BITS, WINDOWS},
 };
 use alloy_primitives::U256;
 use std::arch::x86_64::{__m256i, _mm256_set_epi64x};
 
-/// The constants of all batches.
+/// The precomputed points that all batches share.
 #[derive(Debug)]
 pub(super) struct Constants {
     /// The multiples 1, 2, 3, ... of the generator.
     pub(super) base: Vec<Entry<3>>,
-    pub(super) anchor: Anchor,
+    pub(super) anchor: AccumulatorAnchor,
 }
 
-/// Four tasks, one in each lane.
-type Group<'t> = [&'t Task; 4];
+/// Four key recovery tasks, one in each SIMD lane.
+type Group<'t> = [&'t KeyRecoveryTask; 4];
 
 /// An affine point in each lane.
 #[derive(Clone, Copy, Debug)]
@@ -36,7 +36,7 @@ struct Affine {
 /// Index of `R + ω R` after the stored multiples of R. It is used only to compute them.
 const HELPER: usize = STORED.len();
 
-/// The multiples of [`STORED`] and the helper.
+/// The multiples of a point R that [`STORED`] lists, followed by the helper point.
 type Multiples = [Affine; STORED.len() + 1];
 
 /// The addition chain for the multiples, as the indices of each sum and its two summands. Each
@@ -53,7 +53,10 @@ type Table = [[Entry<4>; STORED.len()]; 4];
 /// Returns the outcome of each task, or `None` if an inverse does not exist, which provably cannot
 /// happen.
 #[target_feature(enable = "avx2")]
-pub(super) fn recover(constants: &Constants, tasks: &[Task]) -> Option<Vec<Outcome>> {
+pub(super) fn recover(
+    constants: &Constants,
+    tasks: &[KeyRecoveryTask],
+) -> Option<Vec<KeyRecoveryOutcome>> {
     let Some(last) = tasks.last() else { return Some(Vec::new()) };
     let count = tasks.len().next_multiple_of(4);
     let mut filled = tasks.iter().chain(std::iter::repeat(last)).take(count);
@@ -69,7 +72,10 @@ pub(super) fn recover(constants: &Constants, tasks: &[Task]) -> Option<Vec<Outco
         sums.push(sum(constants, &table, group));
     }
     let keys = are_on_curve.into_iter().zip(keys(&sums)?).take(tasks.len());
-    Some(keys.map(|(is_on_curve, key)| if is_on_curve { key } else { Outcome::NoKey }).collect())
+    Some(
+        keys.map(|(is_on_curve, key)| if is_on_curve { key } else { KeyRecoveryOutcome::NoKey })
+            .collect(),
+    )
 }
 
 /// Decompresses each task's point from its x coordinate, and returns whether it is on the curve.
@@ -158,12 +164,12 @@ fn add_affine(p: &Affine, q: &Affine, are_equal: bool, inverse: &Element) -> Aff
 #[target_feature(enable = "avx2")]
 fn fill(table: &mut Table, multiples: &Multiples) {
     let beta = Element::all(BETA);
-    for (place, point) in multiples[..HELPER].iter().enumerate() {
+    for (position, point) in multiples[..HELPER].iter().enumerate() {
         let beta_x = point.x.times(&beta);
         // One, BETA and its square add up to zero.
         let beta_squared_x = point.x.plus(&beta_x).negate();
         let coordinates = [point.y.double(), point.x, beta_x, beta_squared_x];
-        Entry::write(table.each_mut().map(|lane| &mut lane[place]), &coordinates);
+        Entry::write(table.each_mut().map(|lane| &mut lane[position]), &coordinates);
     }
 }
 
@@ -198,12 +204,12 @@ fn add_digits(sum: &mut Sum, table: &Table, group: &Group<'_>, index: usize) {
     let mut signs = [1; 4];
     let mut is_zero = [false; 4];
     for lane in 0..4 {
-        let place = usize::from(group[lane].digits[index]);
-        let digit = &DIGIT_TABLE[place];
+        let position = usize::from(group[lane].digits[index]);
+        let digit = &DIGIT_TABLE[position];
         entries[lane] = &table[lane][usize::from(digit.stored)];
         beta_x[lane] = 1 + usize::from(digit.lambda_power);
         signs[lane] = if digit.is_negative { -1 } else { 1 };
-        is_zero[lane] = place == 0;
+        is_zero[lane] = position == 0;
     }
     sum.add(&read(entries, beta_x), &with_signs(read(entries, [0; 4]), signs));
     if is_zero != [false; 4] {
@@ -233,7 +239,7 @@ fn add_windows(sum: &mut Sum, base: &[Entry<3>], group: &Group<'_>, index: usize
 
 /// Converts the sums to affine public keys.
 #[target_feature(enable = "avx2")]
-fn keys(sums: &[Point]) -> Option<Vec<Outcome>> {
+fn keys(sums: &[Point]) -> Option<Vec<KeyRecoveryOutcome>> {
     let one = Element::all(U256::ONE);
     let mut are_exceptional = Vec::new();
     let mut inverses = Vec::new();
@@ -248,12 +254,14 @@ fn keys(sums: &[Point]) -> Option<Vec<Outcome>> {
         let square = inverse.times(inverse);
         let x = sum.x.times(&square).to_numbers();
         let y = sum.y.times(&square.times(inverse)).to_numbers();
-        keys.extend(x.into_iter().zip(y).map(|(x, y)| Outcome::Key(x, halve(y))));
+        keys.extend(x.into_iter().zip(y).map(|(x, y)| KeyRecoveryOutcome::Key(x, halve(y))));
     }
     let keys = keys.into_iter().zip(are_exceptional);
     Some(
-        keys.map(|(key, exceptional)| if exceptional { Outcome::Exceptional } else { key })
-            .collect(),
+        keys.map(
+            |(key, exceptional)| if exceptional { KeyRecoveryOutcome::Exceptional } else { key },
+        )
+        .collect(),
     )
 }
 

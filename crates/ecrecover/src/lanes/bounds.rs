@@ -1,7 +1,7 @@
 //! Proves by interval arithmetic that no value in the lanes overflows its word, by evaluating the
-//! formulas of `field.rs`, `points.rs` and `batch.rs` over ranges. It starts from the ranges of
-//! freshly read limbs, and widens them with each formula's output until they reach a fixed point.
-//! The formulas can then be applied any number of times, in any order.
+//! formulas of `field.rs`, `jacobian_points.rs` and `batch.rs` over ranges. It starts from the
+//! ranges of freshly read limbs, and widens them with each formula's output until they reach a
+//! fixed point. The formulas can then be applied any number of times, in any order.
 
 use super::field::{HUGE_ZERO, LARGE_ZERO, LIMB_BITS, TOP_BITS};
 use std::ops::{Add, Mul, Sub};
@@ -208,31 +208,32 @@ fn table(r: Limbs) -> Vec<Limbs> {
 #[test]
 fn field_arithmetic_never_overflows_a_limb() {
     let limb = |bits: i32| Range { low: 0, high: (1 << bits) - 1 };
-    let mut class = [limb(LIMB_BITS); 9];
-    class[8] = limb(TOP_BITS);
+    let mut limb_ranges = [limb(LIMB_BITS); 9];
+    limb_ranges[8] = limb(TOP_BITS);
     loop {
-        let stored_x = each(class, minus([only(0); 9], double_limbs(class)), Range::or);
-        let stored_y = either_sign(double_limbs(class));
+        let stored_x = each(limb_ranges, minus([only(0); 9], double_limbs(limb_ranges)), Range::or);
+        let stored_y = either_sign(double_limbs(limb_ranges));
         let minus_seven =
             [only(-7), only(0), only(0), only(0), only(0), only(0), only(0), only(0), only(0)];
         let mut results = vec![
-            times(class, class),
-            square(class),
-            times_minus(class, class, minus_seven),
-            times_minus(class, class, class),
+            times(limb_ranges, limb_ranges),
+            square(limb_ranges),
+            times_minus(limb_ranges, limb_ranges, minus_seven),
+            times_minus(limb_ranges, limb_ranges, limb_ranges),
         ];
-        results.extend(double(class));
-        results.extend(add(class, stored_x, stored_y));
-        results.extend(table(class));
-        let joined = results.into_iter().fold(class, |all, result| each(all, result, Range::or));
-        if joined == class {
+        results.extend(double(limb_ranges));
+        results.extend(add(limb_ranges, stored_x, stored_y));
+        results.extend(table(limb_ranges));
+        let joined =
+            results.into_iter().fold(limb_ranges, |all, result| each(all, result, Range::or));
+        if joined == limb_ranges {
             break;
         }
-        class = joined;
+        limb_ranges = joined;
     }
     // The bounds that `field.rs` documents for reduced numbers.
-    assert!(class.iter().all(|limb| limb.low == 0 && limb.high < (1 << 29) + (1 << 25)));
-    assert_eq!(class[8], limb(TOP_BITS));
+    assert!(limb_ranges.iter().all(|limb| limb.low == 0 && limb.high < (1 << 29) + (1 << 25)));
+    assert_eq!(limb_ranges[8], limb(TOP_BITS));
 }
 
 #[test]

@@ -7,7 +7,7 @@ use alloy_primitives::U256;
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use std::arch::x86_64::{_mm256_set_epi64x, _mm256_setzero_si256};
 
-/// Limbs that reduced numbers may have, often the least or the greatest ones.
+/// Returns random limbs of a reduced field element, biased towards their minimum and maximum.
 fn extreme_limbs(rng: &mut SmallRng) -> [i32; 9] {
     std::array::from_fn(|k| {
         let greatest = match k {
@@ -25,7 +25,7 @@ fn extreme_limbs(rng: &mut SmallRng) -> [i32; 9] {
     })
 }
 
-/// Four numbers with such limbs, and the numbers.
+/// Returns four field elements with extreme limbs, and their canonical values.
 #[target_feature(enable = "avx2")]
 fn extreme(rng: &mut SmallRng) -> (Element, [U256; 4]) {
     let lanes: [[i32; 9]; 4] = std::array::from_fn(|_| extreme_limbs(rng));

@@ -5,9 +5,9 @@
 //! most slightly above `2^29`, and none is negative. Sums and differences are taken limb by limb,
 //! so theirs may be larger, or negative.
 //!
-//! A product is 17 columns of 64 bits at first. `bounds.rs` proves for every formula of this crate
-//! that no factor and no column leaves its range, however often the formulas are repeated. A new
-//! formula belongs there, too.
+//! A product is 17 columns of 64 bits at first. `overflow_proof.rs` proves for every formula of
+//! this crate that no factor and no column leaves its range, however often the formulas are
+//! repeated. A new formula belongs there, too.
 
 use crate::prime::{self, FIELD, PRIME};
 use alloy_primitives::U256;
@@ -24,6 +24,7 @@ use std::{
 
 /// Bits per limb, except for the last one.
 pub(super) const LIMB_BITS: i32 = 29;
+/// Bits in the last, most significant limb.
 pub(super) const TOP_BITS: i32 = 24;
 
 /// Four field elements, one per lane.
@@ -47,7 +48,7 @@ impl Element {
         Self(words)
     }
 
-    /// The numbers, below p.
+    /// Returns the canonical value, below p, of each lane.
     #[target_feature(enable = "avx2")]
     pub(super) fn to_numbers(self) -> [U256; 4] {
         let mut lanes = [[0; 9]; 4];
@@ -100,7 +101,7 @@ impl Element {
         *self = reduce(difference(columns, &c.0));
     }
 
-    /// `a b`, for numbers without negative limbs.
+    /// Returns the product `self * b`. No limb may be negative.
     #[target_feature(enable = "avx2")]
     pub(super) fn times(&self, b: &Self) -> Self {
         let mut product = *self;
@@ -116,28 +117,28 @@ impl Element {
         product
     }
 
-    /// Returns `a + b`. This and the following operations work limb by limb, without reduction.
+    /// Returns `self + b`, limb by limb and without reduction.
     #[inline]
     #[target_feature(enable = "avx2")]
     pub(super) fn plus(&self, b: &Self) -> Self {
         Self(sum(self.0, &b.0))
     }
 
-    /// `a - b`
+    /// Returns `self - b`, without reduction.
     #[inline]
     #[target_feature(enable = "avx2")]
     pub(super) fn minus(&self, b: &Self) -> Self {
         Self(difference(self.0, &b.0))
     }
 
-    /// `2 a`
+    /// Returns `2 * self`, without reduction.
     #[inline]
     #[target_feature(enable = "avx2")]
     pub(super) fn double(&self) -> Self {
         self.plus(self)
     }
 
-    /// `-a`
+    /// Returns `-self`, without reduction.
     #[inline]
     #[target_feature(enable = "avx2")]
     pub(super) fn negate(&self) -> Self {
@@ -156,8 +157,8 @@ impl Element {
     }
 }
 
-/// A square root of each number that has one: `a^((p + 1) / 4)`. Each step runs for all numbers
-/// before the next, to hide instruction latency.
+/// Returns a square root of each field element that has one: `a^((p + 1) / 4)`. Each step runs for
+/// all numbers before the next, to hide instruction latency.
 #[target_feature(enable = "avx2")]
 pub(super) fn square_roots(numbers: &[Element]) -> Vec<Element> {
     // `ones_k` are `a^(2^k - 1)`, whose exponent has k ones.
@@ -177,7 +178,7 @@ pub(super) fn square_roots(numbers: &[Element]) -> Vec<Element> {
     roots
 }
 
-/// `a^(2^count) b` for each pair.
+/// Returns `a^(2^count) b` for each `a` in `numbers` and the corresponding `b` in `factors`.
 #[target_feature(enable = "avx2")]
 fn powers(numbers: &[Element], count: usize, factors: &[Element]) -> Vec<Element> {
     let mut powers = numbers.to_vec();
@@ -219,7 +220,7 @@ pub(super) fn invert_all(elements: &mut [Element]) -> Option<()> {
     Some(())
 }
 
-/// The sum of some products of limbs.
+/// Computes one column of a long multiplication: the sum of the products of the listed limb pairs.
 macro_rules! column {
     ($multiply:ident $a:ident $b:ident: $i:literal $j:literal $(, $k:literal $l:literal)*) => {{
         let sum = $multiply($a[$i], $b[$j]);
@@ -255,7 +256,7 @@ fn columns<const SIGNED: bool>(Element(a): &Element, Element(b): &Element) -> [_
     if SIGNED { sum(columns, &constants(&HUGE_ZERO)) } else { columns }
 }
 
-/// The 17 columns of a square: each pair of different limbs counts twice.
+/// Returns the 17 columns of a square, in which each pair of different limbs counts twice.
 #[inline]
 #[target_feature(enable = "avx2")]
 fn square_columns(Element(a): &Element) -> [__m256i; 17] {

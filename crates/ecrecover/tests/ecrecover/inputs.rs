@@ -11,7 +11,7 @@ pub(crate) const ORDER: U256 =
 /// Maximum batch size: several full groups of lanes and a partial one.
 const BATCH_LEN_MAX: u8 = 17;
 
-/// A batch that the bytes describe; missing ones are zeros.
+/// Derives a batch of signatures from arbitrary bytes. Missing bytes count as zeros.
 pub(crate) fn batch(bytes: &[u8]) -> Vec<SignedHash> {
     let mut bytes = Bytes(bytes);
     let len = 1 + bytes.next() % BATCH_LEN_MAX;
@@ -27,7 +27,8 @@ impl Bytes<'_> {
         *first
     }
 
-    /// Any number, or one near zero, the order or its half.
+    /// Reads a number that is either arbitrary, or close to zero, the group order or half the
+    /// order.
     fn number(&mut self) -> U256 {
         let kind = self.next();
         let small = U256::from(kind >> 3);

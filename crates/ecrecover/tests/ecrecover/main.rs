@@ -1,4 +1,4 @@
-//! Batches against libsecp256k1, and against k256 as a second opinion.
+//! Tests batched key recovery against libsecp256k1, and against k256 as a second reference.
 
 mod inputs;
 
@@ -21,7 +21,7 @@ fn by_k256(signed: &SignedHash) -> Option<B512> {
     Some(B512::from_slice(&key.to_encoded_point(false).as_bytes()[1..]))
 }
 
-/// Any numbers: half of these r are no x coordinate.
+/// Returns a random signature. For about half of them, `r` is not the x coordinate of a point.
 fn random(rng: &mut SmallRng) -> SignedHash {
     SignedHash {
         r: U256::from_limbs(rng.random()),

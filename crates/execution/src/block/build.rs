@@ -37,19 +37,20 @@ use std::sync::Arc;
 pub struct BuiltBlock {
     /// The header. Its state root is zero until [`BuiltBlock::seal`].
     pub header: Header,
-    /// Indices of the candidates that are in the block, ascending.
+    /// Indices of the candidate transactions that are in the block, ascending.
     pub included: Vec<usize>,
-    /// Indices of candidates that may run in a later block, ascending.
+    /// Indices of the candidate transactions that stay in the pool for a later block, ascending.
     pub skipped: Vec<usize>,
-    /// Indices of candidates that should leave the pool, and why, ascending.
+    /// Indices of the candidate transactions to drop from the pool, ascending, each with the
+    /// reason.
     pub dropped: Vec<(usize, DropReason)>,
     /// The included transactions, in block order.
     pub transactions: Vec<Transaction>,
     /// One receipt per included transaction.
     pub receipts: Vec<Receipt>,
-    /// Net change of the state.
+    /// The net state change that the block causes.
     pub diff: StateDiff,
-    /// The header's `gasUsed`.
+    /// Total gas used by the block, as in the header's `gasUsed`.
     pub gas_used: u64,
     /// The withdrawals (EIP-4895); `None` before Shanghai.
     pub withdrawals: Option<Withdrawals>,
@@ -109,28 +110,30 @@ pub fn build_block(
     run(&input, state, options, None)
 }
 
-/// Builds a block on this thread.
+/// Builds a block serially on the calling thread.
 pub(crate) fn run(
     input: &BuildInput<'_>,
     state: &dyn StateReader,
     options: RunnerOptions,
     deadline: Option<&Deadline>,
 ) -> Result<BuiltBlock, ExecutionError> {
-    let mut count = input.candidates.len();
+    let mut candidate_count = input.candidates.len();
     loop {
-        match try_to_run(input, count, state, options.clone(), deadline.cloned()) {
+        match try_to_run(input, candidate_count, state, options.clone(), deadline.cloned()) {
             // The access list is too long for the block's gas limit: try again with half of the
             // candidates.
-            Err(ExecutionError::AccessListSize { .. }) if count > 0 => count /= 2,
+            Err(ExecutionError::AccessListSize { .. }) if candidate_count > 0 => {
+                candidate_count /= 2
+            }
             result => return result,
         }
     }
 }
 
-/// Builds a block of the first `count` candidates; the others are skipped.
+/// Builds a block from the first `candidate_count` candidate transactions, and skips the others.
 fn try_to_run(
     input: &BuildInput<'_>,
-    count: usize,
+    candidate_count: usize,
     state: &dyn StateReader,
     options: RunnerOptions,
     deadline: Option<Deadline>,
@@ -139,14 +142,16 @@ fn try_to_run(
     check_attributes(spec, parent, attributes)?;
     let header = next_header(spec, parent, attributes);
     let env = evm_env(spec, &header);
-    let expected =
+    let expected_tx_count =
         candidates.len().min((header.gas_limit / tx_gas_min(spec, header.timestamp)) as usize);
-    let options = RunnerOptions { tx_count: expected, ..options };
+    let options = RunnerOptions { tx_count: expected_tx_count, ..options };
     let mut runner = Runner::begin(spec, env, state, &header, options)?;
-    let mut selection = Selection::new(spec, &header, attributes, expected, deadline);
+    let mut selection = Selection::new(spec, &header, attributes, expected_tx_count, deadline);
     let prefetch = Prefetch::new(candidates.iter());
     for (index, tx) in candidates.iter().enumerate() {
-        if index >= count || !selection.admits(runner.gas_left(), runner.blob_gas_used(), tx) {
+        if index >= candidate_count
+            || !selection.admits(runner.gas_left(), runner.blob_gas_used(), tx)
+        {
             selection.skip(index, tx.signer());
             continue;
         }
@@ -154,11 +159,11 @@ fn try_to_run(
         match runner.run(tx) {
             Ok(()) => selection.include(index, tx),
             Err(Refusal::State(error)) => return Err(ExecutionError::State(error)),
-            Err(refusal) => {
-                if matches!(refusal, Refusal::Panicked) {
+            Err(rejection) => {
+                if matches!(rejection, Refusal::Panicked) {
                     runner = runner.recover();
                 }
-                selection.leave_out(index, tx, refusal);
+                selection.leave_out(index, tx, rejection);
             }
         }
     }
@@ -166,7 +171,8 @@ fn try_to_run(
     Ok(assemble(spec, header, &attributes.withdrawals, selection, output))
 }
 
-/// Completes a block of the selected transactions.
+/// Assembles a block from the selected transactions and their execution output, and fills in the
+/// header fields that execution determines.
 pub(crate) fn assemble(
     spec: &ChainSpec,
     mut header: Header,
@@ -175,19 +181,20 @@ pub(crate) fn assemble(
     mut output: BlockOutput,
 ) -> BuiltBlock {
     let transactions = selection.transactions;
-    let hashed = std::mem::take(&mut output.hashed);
+    let hashed_receipts = std::mem::take(&mut output.hashed);
     let envelopes: Vec<&Recovered<TxEnvelope>> = transactions.iter().map(|tx| &**tx).collect();
     let hash_transactions = || transactions_root(&envelopes);
-    let hash_receipts = || hashed.root_and_bloom(&transactions, &output.receipts);
-    let list = output.access_list.take();
+    let hash_receipts = || hashed_receipts.root_and_bloom(&transactions, &output.receipts);
+    let bal = output.access_list.take();
     // For at most one transaction, waking a thread costs more than the hashing.
-    let (list, (transactions_root, receipts)) = match transactions.len() {
-        0 | 1 => (list.map(AccessListBuilder::seal), (hash_transactions(), hash_receipts())),
-        _ => AccessListBuilder::seal_beside(list, || rayon::join(hash_transactions, hash_receipts)),
+    let (bal, (transactions_root, (receipts_root, logs_bloom))) = match transactions.len() {
+        0 | 1 => (bal.map(AccessListBuilder::seal), (hash_transactions(), hash_receipts())),
+        _ => AccessListBuilder::seal_beside(bal, || rayon::join(hash_transactions, hash_receipts)),
     };
-    let (access_list, list_hash) = list.map(Sealed::into_parts).unzip();
+    let (access_list, bal_hash) = bal.map(Sealed::into_parts).unzip();
     header.transactions_root = transactions_root;
-    Commitments::new(spec, header.timestamp, &output, receipts, list_hash).write(&mut header);
+    Commitments::new(spec, header.timestamp, &output, receipts_root, logs_bloom, bal_hash)
+        .write(&mut header);
     BuiltBlock {
         withdrawals: header.withdrawals_root.map(|_| Withdrawals::new(withdrawals.to_vec())),
         header,
@@ -203,7 +210,7 @@ pub(crate) fn assemble(
     }
 }
 
-/// Validates the timestamp and the extra data of the attributes.
+/// Validates the timestamp and the extra data that the proposer chose for a new block.
 pub(crate) fn check_attributes(
     spec: &ChainSpec,
     parent: &Header,

@@ -24,18 +24,18 @@ use alloy_primitives::{Address, U256};
 use blockraft_primitives::{StateReader, Transaction};
 use revm::primitives::hardfork::SpecId;
 
-/// A block, and how its transactions ran.
+/// An executed or built block, with statistics of its parallel execution.
 #[derive(Clone, Debug, PartialEq)]
 pub struct BlockResult<B> {
-    /// [`ExecutedBlock`] or [`BuiltBlock`], equal to that of serial execution.
+    /// The [`ExecutedBlock`] or [`BuiltBlock`]. It equals the result of serial execution.
     pub block: B,
     /// Number of the [remote outcomes](ExecutionOptions::remote_outcomes) that were valid.
     pub remote_outcomes_kept: usize,
-    /// Ascending indices of the transactions that those outcomes belong to.
+    /// Ascending indices of the transactions whose remote outcomes were valid.
     pub kept_indices: Vec<usize>,
-    /// Transactions that ran again because their outcome was stale.
+    /// Number of transactions that ran again because their speculative outcome was stale.
     pub executed_again: usize,
-    /// Stale transactions that a worker executed again, instead of the committer.
+    /// Number of stale transactions that a worker thread executed again, instead of the committer.
     pub retried_by_workers: usize,
     /// The [written locations](crate::Outcome::writes) of the successful transactions, each with
     /// the transaction's index, in block order. Empty unless
@@ -44,8 +44,8 @@ pub struct BlockResult<B> {
 }
 
 impl<B> BlockResult<B> {
-    fn new(block: B, counts: Counts) -> Self {
-        let Counts { kept_indices, executed_again, retried_by_workers, writes } = counts;
+    fn new(block: B, stats: Counts) -> Self {
+        let Counts { kept_indices, executed_again, retried_by_workers, writes } = stats;
         let remote_outcomes_kept = kept_indices.len();
         Self {
             block,
@@ -58,7 +58,8 @@ impl<B> BlockResult<B> {
     }
 }
 
-/// Executes a given block and checks its header as [`execute_block`](crate::execute_block) does.
+/// Executes an existing block, in parallel if that is expected to be faster, and checks its header
+/// as [`execute_block`](crate::execute_block) does.
 pub fn execute(
     input: &BlockInput<'_>,
     state: &dyn StateReader,
@@ -66,11 +67,11 @@ pub fn execute(
 ) -> Result<BlockResult<ExecutedBlock>, ExecutionError> {
     let runner_options = RunnerOptions::fast(input.transactions.len(), &options);
     match run(input, state, None, options)? {
-        Some(Run { mut output, roots, counts, .. }) => {
-            let roots = roots.expect("a given block has all its transactions");
-            let list = output.access_list.take().map(AccessListBuilder::seal);
-            let block = serial::check_result(input.spec, input.header, output, roots, list)?;
-            Ok(BlockResult::new(block, counts))
+        Some(Run { mut output, roots: receipt_roots, counts: stats, .. }) => {
+            let receipt_roots = receipt_roots.expect("a given block has all its transactions");
+            let bal = output.access_list.take().map(AccessListBuilder::seal);
+            let block = serial::check_result(input.spec, input.header, output, receipt_roots, bal)?;
+            Ok(BlockResult::new(block, stats))
         }
         None => {
             let block = serial::run(input, state, runner_options)?;
@@ -79,8 +80,8 @@ pub fn execute(
     }
 }
 
-/// Builds a block as [`build_block`](crate::build_block) does. Remote outcomes are those of the
-/// candidates.
+/// Builds the same block as [`build_block`](crate::build_block), in parallel if that is expected to
+/// be faster. The remote outcomes in `options` are indexed by candidate.
 pub fn build(
     input: &BuildInput<'_>,
     state: &dyn StateReader,
@@ -99,16 +100,16 @@ pub fn build(
     };
     let deadline = options.deadline.clone();
     let selection = Selection::new(spec, &header, attributes, candidates.len(), deadline.clone());
-    let run = match run(&block, state, Some(selection), options) {
+    let committer_output = match run(&block, state, Some(selection), options) {
         // Building serially tries again with fewer candidates.
         Err(ExecutionError::AccessListSize { .. }) => None,
-        run => run?,
+        result => result?,
     };
-    match run {
-        Some(Run { output, selection, counts, .. }) => {
+    match committer_output {
+        Some(Run { output, selection, counts: stats, .. }) => {
             let selection = selection.expect("it was passed in above");
             let block = assemble(spec, header, &attributes.withdrawals, selection, output);
-            Ok(BlockResult::new(block, counts))
+            Ok(BlockResult::new(block, stats))
         }
         None => {
             let block = build::run(input, state, runner_options, deadline.as_ref())?;
@@ -117,16 +118,17 @@ pub fn build(
     }
 }
 
-/// A block that was run by a committer.
+/// The output of a block that was executed by speculative workers and a committer.
 struct Run {
     output: BlockOutput,
-    /// Set only when executing a given block, not when building one.
+    /// The receipts root and logs bloom. Set only when executing an existing block, not when
+    /// building one.
     roots: Option<ReceiptRoots>,
     selection: Option<Selection>,
     counts: Counts,
 }
 
-/// The statistics of a [`BlockResult`].
+/// Statistics of a block's parallel execution, which are reported in its [`BlockResult`].
 #[derive(Default)]
 struct Counts {
     kept_indices: Vec<usize>,
@@ -136,7 +138,7 @@ struct Counts {
 }
 
 /// Runs a block with workers and a committer. Returns `None` if the block has to run serially, or
-/// runs as fast that way.
+/// if serial execution is at least as fast.
 fn run(
     input: &BlockInput<'_>,
     state: &dyn StateReader,
@@ -160,37 +162,43 @@ fn run(
         env.block_env.beneficiary,
         account_count,
     );
-    let is_listed = env.cfg_env.spec >= SpecId::AMSTERDAM;
-    let mut access_list = is_listed.then(|| AccessListBuilder::with_capacity(transactions.len()));
+    let has_bal = env.cfg_env.spec >= SpecId::AMSTERDAM;
+    let mut access_list = has_bal.then(|| AccessListBuilder::with_capacity(transactions.len()));
     calls_before(input, &env, &state, &mut access_list)?;
     let mut committer =
         Committer::new(transactions, &env, watchdog, selection, remote_outcomes, access_list);
     committer.writes = options.record_writes.then(Vec::new);
     committer.planned_threads = &options.planned_threads;
-    committer.add(early_outcomes.into_iter().map(|(index, it)| (index, Some(it))).collect());
-    let is_run = run_transactions(&parent, &mut committer, &mut state, threads)?;
-    if !is_run || state.needs_serial() {
+    committer
+        .add(early_outcomes.into_iter().map(|(index, outcome)| (index, Some(outcome))).collect());
+    let is_executed = run_transactions(&parent, &mut committer, &mut state, threads)?;
+    if !is_executed || state.needs_serial() {
         return Ok(None);
     }
     let writes = committer.writes.take().unwrap_or_default();
     let Committer { executed_again, retried_by_workers, .. } = committer;
     let Committer { mut progress, access_list, remote_kept: kept_indices, .. } = committer;
-    let counts = Counts { kept_indices, executed_again, retried_by_workers, writes };
-    if let Some(failure) = progress.failure {
-        return Err(failure);
+    let stats = Counts { kept_indices, executed_again, retried_by_workers, writes };
+    if let Some(error) = progress.failure {
+        return Err(error);
     }
     let output = finish(input, &env, state, &mut progress, access_list, threads)?;
-    Ok(output.map(|(output, roots)| Run { output, roots, selection: progress.selection, counts }))
+    Ok(output.map(|(output, receipt_roots)| Run {
+        output,
+        roots: receipt_roots,
+        selection: progress.selection,
+        counts: stats,
+    }))
 }
 
-/// Accounts that system calls write.
+/// Estimated number of accounts that a block's system calls write.
 const SYSTEM_ACCOUNTS: usize = 8;
 
-/// Workers are used only if at least one transaction in this many runs code: plain transfers
+/// Workers are used only if at least one transaction in this many runs code: value transfers
 /// execute on one thread faster than they can be distributed.
 const CALLS_EVERY: usize = 8;
 
-/// Whether one thread without a committer is at least as fast.
+/// Returns whether serial execution of the transactions is at least as fast as parallel execution.
 fn is_faster_serially(transactions: &[Transaction], options: &ExecutionOptions) -> bool {
     let has_outcomes = !options.remote_outcomes.is_empty() || !options.early_outcomes.is_empty();
     if has_outcomes || options.record_writes || !options.planned_threads.is_empty() {
@@ -202,7 +210,7 @@ fn is_faster_serially(transactions: &[Transaction], options: &ExecutionOptions) 
 
 /// Returns whether enough of a block's transactions run code to gain from a second thread.
 pub fn has_enough_calls<'a>(transactions: impl ExactSizeIterator<Item = &'a TxEnvelope>) -> bool {
-    let enough = transactions.len().div_ceil(CALLS_EVERY);
+    let call_count_min = transactions.len().div_ceil(CALLS_EVERY);
     let calls = transactions.filter(|&tx| !tx.input().is_empty() || tx.is_create());
-    calls.take(enough).count() == enough
+    calls.take(call_count_min).count() == call_count_min
 }

@@ -37,10 +37,11 @@ use steps::{StepResult, StepRunner};
 
 /// Maximum number of consecutive transactions that one thread runs.
 const RUN_TOGETHER: usize = 4 * TOGETHER;
-/// Number of chunks per thread into which a short block is split.
+/// Number of transaction chunks per thread into which a short block is split.
 const PARTS_PER_THREAD: usize = 16;
 
-/// A block with its access list, and the values of the parent state that the list names.
+/// A block prepared for parallel execution by its block access list (BAL). It holds the parent
+/// state's values of all accounts and slots in the BAL.
 #[derive(Debug)]
 pub struct ListedBlock<'a> {
     input: BlockInput<'a>,
@@ -51,30 +52,32 @@ pub struct ListedBlock<'a> {
 }
 
 impl<'a> ListedBlock<'a> {
-    /// Reads the values that the list names, on all threads of the current rayon pool. Returns
-    /// `None` if the list cannot be correct, or if the block may make changes that an access list
-    /// cannot express.
+    /// Reads the parent state's values of all accounts and slots in the block access list, on all
+    /// threads of the current rayon pool. Returns `None` if the list cannot be correct, or if the
+    /// block may make changes that an access list cannot express.
     ///
     /// # Errors
     /// The parent state cannot be read.
     pub fn read(
         input: BlockInput<'a>,
-        list: &'a BlockAccessList,
+        bal: &'a BlockAccessList,
         state: &'a dyn StateReader,
-        codes: Option<CodeCache>,
+        code_cache: Option<CodeCache>,
     ) -> Result<Option<Self>, DatabaseError> {
         let env = evm_env(input.spec, input.header);
-        let is_canonical = validate_block_access_list(list, input.transactions.len()).is_ok();
-        let fits = total_bal_items(list) <= env.block_env.gas_limit / ITEM_COST as u64;
-        if env.cfg_env.spec < SpecId::AMSTERDAM || !is_canonical || !fits {
+        let is_canonical = validate_block_access_list(bal, input.transactions.len()).is_ok();
+        let is_within_size_limit =
+            total_bal_items(bal) <= env.block_env.gas_limit / ITEM_COST as u64;
+        if env.cfg_env.spec < SpecId::AMSTERDAM || !is_canonical || !is_within_size_limit {
             return Ok(None);
         }
-        let Some(state) = ListedState::read(state, list, codes)? else { return Ok(None) };
-        let diff = Arc::new(state.diff(list));
-        Ok(Some(Self { input, list, env, state, diff }))
+        let Some(state) = ListedState::read(state, bal, code_cache)? else { return Ok(None) };
+        let diff = Arc::new(state.diff(bal));
+        Ok(Some(Self { input, list: bal, env, state, diff }))
     }
 
-    /// The state diff, if the list is correct.
+    /// Returns the state diff that the block access list implies. It is valid only if the list is
+    /// correct.
     pub fn diff(&self) -> &Arc<StateDiff> {
         &self.diff
     }
@@ -83,20 +86,20 @@ impl<'a> ListedBlock<'a> {
     /// [`execute_block`](crate::execute_block) does. Returns `None` if the list or the block is
     /// invalid, or if the block makes changes that an access list cannot express.
     pub fn execute(&self) -> Option<ExecutedBlock> {
-        let ((before, access_list), transactions) = rayon::join(
+        let ((pre_execution_changes, access_list), transactions) = rayon::join(
             || rayon::join(|| self.run_before(), || seal_rlp(alloy_rlp::encode(self.list))),
             || self.run_transactions(),
         );
-        let before = before?;
+        let pre_execution_changes = pre_execution_changes?;
         let (receipts, gas_used, change_count) = transactions?;
         let BlockInput { spec, header, transactions, ommers, withdrawals } = self.input;
-        let roots = receipts_root_and_bloom(transactions, &receipts);
+        let receipt_roots = receipts_root_and_bloom(transactions, &receipts);
         let view = ListedView { state: &self.state, step: transactions.len() as u64 + 1 };
         let options = RunnerOptions::reference(0);
         let runner = Runner::without_system_calls(spec, self.env.clone(), &view, header, options);
         let (runner, requests) = runner.end(&receipts, ommers, withdrawals).ok()?;
-        let after = self.state.confirm_list(&runner.into_access_list()?)?;
-        if !self.state.is_confirmed(before + change_count + after) {
+        let post_execution_changes = self.state.confirm_list(&runner.into_access_list()?)?;
+        if !self.state.is_confirmed(pre_execution_changes + change_count + post_execution_changes) {
             return None;
         }
         let blob_gas = transactions.iter().filter_map(|tx| tx.blob_gas_used());
@@ -109,10 +112,10 @@ impl<'a> ListedBlock<'a> {
             diff: StateDiff::clone(&self.diff),
             access_list: None,
         };
-        serial::check_result(spec, header, output, roots, Some(access_list)).ok()
+        serial::check_result(spec, header, output, receipt_roots, Some(access_list)).ok()
     }
 
-    /// Runs the pre-execution system calls. Returns the number of listed changes that they made.
+    /// Runs the pre-execution system calls. Returns the number of BAL changes that they made.
     fn run_before(&self) -> Option<usize> {
         let BlockInput { spec, header, .. } = self.input;
         let view = ListedView { state: &self.state, step: 0 };
@@ -121,30 +124,32 @@ impl<'a> ListedBlock<'a> {
         self.state.confirm_list(&runner.into_access_list()?)
     }
 
-    /// Runs all transactions in parallel. Returns the receipts, the gas used, and the number of
-    /// listed changes that they made.
+    /// Runs all transactions in parallel. Returns the receipts, the gas used, and the number of BAL
+    /// changes that they made.
     fn run_transactions(&self) -> Option<(Vec<Receipt>, GasUsed, usize)> {
         let transactions = self.input.transactions;
         let new_runner = || StepRunner::new(&self.state, &self.env, self.input.header);
         // A block with few, heavy transactions gets small chunks, so that the threads finish
         // together.
-        let len = (transactions.len() / (PARTS_PER_THREAD * rayon::current_num_threads()))
+        let chunk_len = (transactions.len() / (PARTS_PER_THREAD * rayon::current_num_threads()))
             .clamp(1, RUN_TOGETHER);
-        let parts = transactions.par_chunks(len).enumerate();
-        let ran = parts
-            .map_init(new_runner, |runner, (part, part_txs)| runner.run(part * len, part_txs))
+        let chunks = transactions.par_chunks(chunk_len).enumerate();
+        let results = chunks
+            .map_init(new_runner, |runner, (chunk_index, chunk)| {
+                runner.run(chunk_index * chunk_len, chunk)
+            })
             .collect::<Option<Vec<Vec<StepResult>>>>()?;
         let mut gas = BlockGas::new(&self.env);
         let mut receipts = Vec::with_capacity(transactions.len());
         let mut change_count = 0;
-        for (tx, ran) in transactions.iter().zip(ran.into_iter().flatten()) {
+        for (tx, result) in transactions.iter().zip(results.into_iter().flatten()) {
             gas.check_room(tx.gas_limit()).ok()?;
-            gas.used += ran.gas_used;
-            change_count += ran.change_count;
+            gas.used += result.gas_used;
+            change_count += result.change_count;
             receipts.push(Receipt {
-                status: Eip658Value::Eip658(ran.success),
+                status: Eip658Value::Eip658(result.success),
                 cumulative_gas_used: gas.used.paid,
-                logs: ran.logs,
+                logs: result.logs,
             });
         }
         Some((receipts, gas.used, change_count))
@@ -157,9 +162,9 @@ impl<'a> ListedBlock<'a> {
 pub fn execute_listed(
     input: &BlockInput<'_>,
     state: &dyn StateReader,
-    list: &BlockAccessList,
-    codes: Option<CodeCache>,
+    bal: &BlockAccessList,
+    code_cache: Option<CodeCache>,
 ) -> Result<Option<ExecutedBlock>, ExecutionError> {
-    let block = ListedBlock::read(*input, list, state, codes)?;
+    let block = ListedBlock::read(*input, bal, state, code_cache)?;
     Ok(block.and_then(|block| block.execute()))
 }

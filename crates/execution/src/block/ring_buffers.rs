@@ -1,4 +1,5 @@
-//! Lets a fork avoid fetching the ring buffer slots that every block overwrites.
+//! Lets a fork avoid fetching from its upstream the ring buffer slots of system contracts that
+//! every block overwrites.
 
 use crate::BuildInput;
 use alloy_eips::{eip2935, eip4788};
@@ -6,7 +7,7 @@ use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{Address, B256, Bytes, U256};
 use blockraft_primitives::{Account, ChainSpec, StateError, StateReader};
 
-/// Slots of each ring buffer (EIP-2935, EIP-4788).
+/// Number of slots in the ring buffer of each system contract (EIP-2935, EIP-4788).
 const RING_LEN: u64 = 8191;
 
 /// A state wrapper that skips reading the slots that a block's system calls overwrite (EIP-2935,
@@ -19,7 +20,8 @@ pub struct RingBuffers<S> {
 }
 
 impl<S: StateReader> RingBuffers<S> {
-    /// Wraps the state that a fork's block is built on. Without a block it changes nothing.
+    /// Wraps the state that a fork's block is built on. If `block` is `None`, all reads pass
+    /// through.
     pub fn new(state: S, block: Option<&BuildInput<'_>>) -> Self {
         let overwritten = block.map_or_else(Vec::new, |input| {
             overwritten_slots(&state, input.spec, input.parent.number, input.attributes.timestamp)
@@ -28,33 +30,31 @@ impl<S: StateReader> RingBuffers<S> {
     }
 }
 
-/// Returns the slots that the system calls overwrite in the block at `time` on the block number
-/// `parent`.
+/// Returns the ring buffer slots that the pre-execution system calls overwrite in the block at
+/// `timestamp` whose parent is block `parent_number`.
 pub fn overwritten_slots(
     state: &impl StateReader,
     spec: &ChainSpec,
-    parent: u64,
-    time: u64,
+    parent_number: u64,
+    timestamp: u64,
 ) -> Vec<(Address, U256)> {
-    let has = |address, code: &Bytes| {
+    let has_code = |address, code: &Bytes| {
         state.account(address).is_ok_and(|account| {
             account.is_some_and(|account| account.code_hash == alloy_primitives::keccak256(code))
         })
     };
     let mut overwritten = Vec::new();
-    if spec.is_cancun_active_at_timestamp(time)
-        && has(eip4788::BEACON_ROOTS_ADDRESS, &eip4788::BEACON_ROOTS_CODE)
+    if spec.is_cancun_active_at_timestamp(timestamp)
+        && has_code(eip4788::BEACON_ROOTS_ADDRESS, &eip4788::BEACON_ROOTS_CODE)
     {
-        overwritten.extend(
-            [0, RING_LEN].map(|offset| {
-                (eip4788::BEACON_ROOTS_ADDRESS, U256::from(time % RING_LEN + offset))
-            }),
-        );
+        overwritten.extend([0, RING_LEN].map(|offset| {
+            (eip4788::BEACON_ROOTS_ADDRESS, U256::from(timestamp % RING_LEN + offset))
+        }));
     }
-    if spec.is_prague_active_at_timestamp(time)
-        && has(eip2935::HISTORY_STORAGE_ADDRESS, &eip2935::HISTORY_STORAGE_CODE)
+    if spec.is_prague_active_at_timestamp(timestamp)
+        && has_code(eip2935::HISTORY_STORAGE_ADDRESS, &eip2935::HISTORY_STORAGE_CODE)
     {
-        overwritten.push((eip2935::HISTORY_STORAGE_ADDRESS, U256::from(parent % RING_LEN)));
+        overwritten.push((eip2935::HISTORY_STORAGE_ADDRESS, U256::from(parent_number % RING_LEN)));
     }
     overwritten
 }

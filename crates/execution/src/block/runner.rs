@@ -38,7 +38,8 @@ use std::{
     panic::{AssertUnwindSafe, catch_unwind},
 };
 
-/// A block between its pre-execution system calls and its end.
+/// Executes one block's transactions serially. It holds the EVM and the block's state from the
+/// pre-execution system calls to the end of the block.
 pub(crate) struct Runner<'a> {
     evm: BlockEvm<RunnerDatabase<'a>>,
     spec: &'a ChainSpec,
@@ -47,17 +48,17 @@ pub(crate) struct Runner<'a> {
     progress: Progress,
 }
 
-/// How a transaction is run.
+/// Selects whether transactions run on unmodified revm or with fast paths.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum HandlerKind {
     /// revm's own handler and instructions. This is the test oracle.
     #[default]
     Reference,
-    /// Uses fast paths: plain transfers bypass the EVM, and calls skip their prologue.
+    /// Uses fast paths: value transfers bypass the EVM, and calls skip their prologue.
     Fast,
 }
 
-/// Per-block parameters of [`HandlerKind::Fast`].
+/// Per-block parameters of the fast paths that [`HandlerKind::Fast`] uses.
 struct Shortcuts {
     transfers: TransferRules,
     prices: CallPrices,
@@ -86,7 +87,7 @@ impl RunnerOptions {
     }
 }
 
-/// Receipts and gas of the transactions so far.
+/// Receipts and gas of the transactions that a block has executed so far.
 #[derive(Debug)]
 struct Progress {
     receipts: Vec<Receipt>,
@@ -94,7 +95,7 @@ struct Progress {
     blob_gas_used: u64,
 }
 
-/// The result of a transaction, and its changes.
+/// The receipt data of an executed transaction, and its uncommitted state changes.
 struct TxEffects {
     success: bool,
     gas_used: GasUsed,
@@ -110,7 +111,7 @@ pub(crate) struct BlockOutput {
     /// Hashes of the leading receipts that were hashed during execution.
     pub(crate) hashed: HashedReceipts,
     pub(crate) requests: Requests,
-    /// The header's `gasUsed`.
+    /// Total gas used by the block, as in the header's `gasUsed`.
     pub(crate) gas_used: u64,
     pub(crate) blob_gas_used: u64,
     pub(crate) diff: StateDiff,
@@ -146,7 +147,8 @@ impl<'a> Runner<'a> {
         Ok(runner)
     }
 
-    /// Like [`Self::begin`], but skips the irregular changes and the pre-execution system calls.
+    /// Starts a block like [`Self::begin`], but skips the irregular changes and the pre-execution
+    /// system calls.
     pub(crate) fn without_system_calls(
         spec: &'a ChainSpec,
         env: EvmEnv,
@@ -156,17 +158,23 @@ impl<'a> Runner<'a> {
     ) -> Self {
         let parent = ParentBlock::of(header);
         // A transaction touches one or two new accounts on average.
-        let accounts = tx_count + tx_count / 2;
-        let fork = env.cfg_env.spec;
-        let watch = Watch::new(watchdog);
-        let state = BlockState::new(state, parent, code_cache, accounts);
-        let database = RunnerDatabase::new(state, fork, watch, tx_count);
-        let is_fast = handler == HandlerKind::Fast && PARALLEL_FORKS.contains(&fork);
-        let shortcuts = is_fast.then(|| Shortcuts::new(&env));
+        let account_count = tx_count + tx_count / 2;
+        let hardfork = env.cfg_env.spec;
+        let timer = Watch::new(watchdog);
+        let state = BlockState::new(state, parent, code_cache, account_count);
+        let database = RunnerDatabase::new(state, hardfork, timer, tx_count);
+        let is_fast = handler == HandlerKind::Fast && PARALLEL_FORKS.contains(&hardfork);
+        let fast_paths = is_fast.then(|| Shortcuts::new(&env));
         let receipts = Vec::with_capacity(tx_count);
         let progress = Progress { receipts, gas: BlockGas::new(&env), blob_gas_used: 0 };
-        let post_block = PostBlockRules::of(spec, header);
-        Self { evm: new_evm(database, env).into_inner(), spec, post_block, shortcuts, progress }
+        let post_block_rules = PostBlockRules::of(spec, header);
+        Self {
+            evm: new_evm(database, env).into_inner(),
+            spec,
+            post_block: post_block_rules,
+            shortcuts: fast_paths,
+            progress,
+        }
     }
 
     fn database(&mut self) -> &mut RunnerDatabase<'a> {
@@ -196,7 +204,7 @@ impl<'a> Runner<'a> {
         self.progress.gas.left()
     }
 
-    /// Blob gas used so far.
+    /// Returns the blob gas that the block has used so far.
     pub(crate) fn blob_gas_used(&self) -> u64 {
         self.progress.blob_gas_used
     }
@@ -204,8 +212,8 @@ impl<'a> Runner<'a> {
     /// Runs a transaction on the state after the previous ones. A rejected transaction leaves the
     /// state unchanged.
     pub(crate) fn run(&mut self, tx: &Transaction) -> Result<(), Refusal> {
-        let room = self.progress.gas.check_room(tx.gas_limit());
-        room.map_err(|available| Refusal::Gas { available })?;
+        let gas_check = self.progress.gas.check_room(tx.gas_limit());
+        gas_check.map_err(|available| Refusal::Gas { available })?;
         let step = self.progress.receipts.len() as u64 + 1;
         self.database().begin_step(step);
         // A panic can corrupt only the EVM, because the block's state is written only after
@@ -226,14 +234,14 @@ impl<'a> Runner<'a> {
         Self { evm: new_evm(state, env).into_inner(), ..self }
     }
 
-    /// The accounts and slots that the block has loaded and changed so far (EIP-7928); `None`
+    /// Returns the block access list (EIP-7928) of the steps executed so far; `None`
     /// before Amsterdam.
     pub(crate) fn into_access_list(mut self) -> Option<BlockAccessList> {
-        self.database().access_list.take().map(|list| list.into_list())
+        self.database().access_list.take().map(|bal| bal.into_list())
     }
 
-    /// Ends the block after transactions with these receipts: requests (EIP-6110, 7002, 7251,
-    /// 8282), rewards, withdrawals.
+    /// Runs the post-execution steps of a block with these receipts: requests (EIP-6110, 7002,
+    /// 7251, 8282), rewards and withdrawals.
     pub(crate) fn end(
         mut self,
         receipts: &[Receipt],
@@ -249,7 +257,7 @@ impl<'a> Runner<'a> {
         Ok((self, requests))
     }
 
-    /// Ends the block, and returns its result.
+    /// Runs the post-execution steps and returns the block's output.
     pub(crate) fn finish(
         mut self,
         ommers: &[Header],
@@ -260,7 +268,7 @@ impl<'a> Runner<'a> {
         let Progress { gas, blob_gas_used, .. } = progress;
         let gas_limit = evm.ctx.block.gas_limit;
         let RunnerDatabase { state, access_list, .. } = evm.ctx.journaled_state.database;
-        access_list.iter().try_for_each(|list| list.check_len(gas_limit))?;
+        access_list.iter().try_for_each(|bal| bal.check_len(gas_limit))?;
         Ok(BlockOutput {
             receipts,
             hashed: HashedReceipts::default(),
@@ -272,20 +280,22 @@ impl<'a> Runner<'a> {
         })
     }
 
-    /// Runs a transaction without committing it. A plain transfer is the exception: it is committed
-    /// at once and returns no accounts.
+    /// Runs a transaction without committing it. A value transfer on the fast path is the
+    /// exception: it is committed at once and returns no accounts.
     fn transact(&mut self, tx: &Transaction) -> Result<TxEffects, EVMError<DatabaseError>> {
-        let Some(Shortcuts { transfers, prices }) = &self.shortcuts else {
+        let Some(Shortcuts { transfers: transfer_rules, prices: calldata_prices }) =
+            &self.shortcuts
+        else {
             let ResultAndState { result, state } = self.evm.transact(tx.as_ref().to_tx_env())?;
             let gas_used = GasUsed::of(result.gas(), self.evm.ctx.cfg.spec);
             let success = result.is_success();
             return Ok(TxEffects { success, gas_used, logs: result.into_logs(), state });
         };
-        if let Some(logs) = self.evm.ctx.db_mut().transfer(transfers, tx)? {
+        if let Some(logs) = self.evm.ctx.db_mut().transfer(transfer_rules, tx)? {
             let gas_used = GasUsed::before_amsterdam(TRANSFER_GAS);
             return Ok(TxEffects { success: true, gas_used, logs, state: EvmState::default() });
         }
-        let result = handler::transact(&mut self.evm, tx, prices, TipPayment::ByEvm)?;
+        let result = handler::transact(&mut self.evm, tx, calldata_prices, TipPayment::ByEvm)?;
         let EvmResult { success, gas_used, logs, state } = result;
         Ok(TxEffects { success, gas_used, logs, state })
     }

@@ -19,9 +19,9 @@ use blockraft_validation::receipts_root_and_bloom;
 pub struct ExecutedBlock {
     /// One receipt per transaction, in block order.
     pub receipts: Vec<Receipt>,
-    /// Net change of the state.
+    /// The net state change that the block causes.
     pub diff: StateDiff,
-    /// The header's `gasUsed`.
+    /// Total gas used by the block, as in the header's `gasUsed`.
     pub gas_used: u64,
     /// The blob gas used (EIP-4844); zero before Cancun.
     pub blob_gas_used: u64,
@@ -47,25 +47,28 @@ pub(crate) fn run(
         if let Some(prefetch) = &prefetch {
             prefetch.prepare(index);
         }
-        runner.run(tx).map_err(|refusal| refusal.of_given(index, tx))?;
+        runner.run(tx).map_err(|rejection| rejection.of_given(index, tx))?;
     }
     let mut output = runner.finish(ommers, withdrawals)?;
-    let roots = || receipts_root_and_bloom(transactions, &output.receipts);
-    let (list, roots) = AccessListBuilder::seal_beside(output.access_list.take(), roots);
-    check_result(spec, header, output, roots, list)
+    let receipt_roots = || receipts_root_and_bloom(transactions, &output.receipts);
+    let (bal, receipt_roots) =
+        AccessListBuilder::seal_beside(output.access_list.take(), receipt_roots);
+    check_result(spec, header, output, receipt_roots, bal)
 }
 
-/// Checks the header against the execution output and returns the executed block. `roots` are the
-/// receipts root and the bloom.
+/// Checks the header against the execution output and returns the executed block. `receipt_roots`
+/// are the receipts root and the logs bloom.
 pub(crate) fn check_result(
     spec: &ChainSpec,
     header: &Header,
     output: BlockOutput,
-    roots: (B256, Bloom),
+    receipt_roots: (B256, Bloom),
     access_list: Option<Sealed<Bytes>>,
 ) -> Result<ExecutedBlock, ExecutionError> {
-    let (access_list, list_hash) = access_list.map(Sealed::into_parts).unzip();
-    Commitments::new(spec, header.timestamp, &output, roots, list_hash).check(spec, header)?;
+    let (access_list, bal_hash) = access_list.map(Sealed::into_parts).unzip();
+    let (receipts_root, logs_bloom) = receipt_roots;
+    Commitments::new(spec, header.timestamp, &output, receipts_root, logs_bloom, bal_hash)
+        .check(spec, header)?;
     Ok(ExecutedBlock {
         receipts: output.receipts,
         diff: output.diff,

@@ -21,9 +21,9 @@ use alloy_consensus::Header;
 use blockraft_primitives::{ChainSpec, Receipt, StateDiff, StateReader, Transaction};
 use std::{cell::RefCell, slice};
 
-/// As [`execute_transaction`](crate::execute_transaction), but a worker runs the transaction, and
-/// its outcome is encoded, decoded and committed. Returns `None` if the transaction was refused or
-/// has to run serially.
+/// Executes a transaction like [`execute_transaction`](crate::execute_transaction), but as if on
+/// another member: a speculative worker runs it, and its outcome is encoded, decoded and committed.
+/// Returns `None` if the transaction was rejected or has to run serially.
 pub fn execute_transaction_shared(
     spec: &ChainSpec,
     state: &dyn StateReader,

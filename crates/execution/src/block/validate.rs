@@ -1,4 +1,4 @@
-//! The header fields that follow from execution.
+//! Writes or verifies the header fields that execution determines.
 
 use super::runner::BlockOutput;
 use crate::evm::error::{ExecutionError, HeaderMismatch};
@@ -12,8 +12,8 @@ use blockraft_primitives::ChainSpec;
 pub(crate) struct Commitments {
     pub(crate) gas_used: u64,
     pub(crate) receipts_root: B256,
-    /// Whether the receipts are complete. Before Byzantium they need state roots, which are not
-    /// always computed.
+    /// Whether every receipt has an intermediate state root. Receipts before Byzantium need one,
+    /// but it is not always computed.
     pub(crate) receipts_complete: bool,
     pub(crate) logs_bloom: Bloom,
     pub(crate) blob_gas_used: Option<u64>,
@@ -22,25 +22,26 @@ pub(crate) struct Commitments {
 }
 
 impl Commitments {
-    /// Collects the fields from the execution output. Fields that the fork does not have are
+    /// Collects the fields from the execution output. Fields that the hardfork does not have are
     /// `None`.
     pub(crate) fn new(
         spec: &ChainSpec,
         timestamp: u64,
         output: &BlockOutput,
-        (receipts_root, logs_bloom): (B256, Bloom),
+        receipts_root: B256,
+        logs_bloom: Bloom,
         access_list_hash: Option<B256>,
     ) -> Self {
-        let cancun = spec.is_cancun_active_at_timestamp(timestamp);
-        let prague = spec.is_prague_active_at_timestamp(timestamp);
+        let is_cancun = spec.is_cancun_active_at_timestamp(timestamp);
+        let is_prague = spec.is_prague_active_at_timestamp(timestamp);
         let mut statuses = output.receipts.iter().map(|receipt| &receipt.status);
         Self {
             gas_used: output.gas_used,
             receipts_root,
             receipts_complete: statuses.all(|status| status.is_post_state()),
             logs_bloom,
-            blob_gas_used: cancun.then_some(output.blob_gas_used),
-            requests_hash: prague.then(|| output.requests.requests_hash()),
+            blob_gas_used: is_cancun.then_some(output.blob_gas_used),
+            requests_hash: is_prague.then(|| output.requests.requests_hash()),
             access_list_hash,
         }
     }

@@ -24,21 +24,22 @@ use revm::state::Account as EvmAccount;
 use rlp::ReverseRlp;
 use std::{cmp::Reverse, convert::Infallible};
 
-/// Minimum number of accounts for sealing a list on another thread. A block of one transaction
-/// usually has fewer.
+/// Minimum number of accounts at which a block access list is encoded and hashed on another thread.
+/// A block of one transaction usually has fewer.
 const SEALED_BESIDE_MIN: usize = 64;
 
 /// Approximate RLP size of an account, a slot or a change, in bytes.
 const ITEM_BYTES: usize = 32;
 
-/// The accounts and slots that a block has loaded so far, with their changes.
+/// Builds a block access list (EIP-7928) from the accounts and slots that a block loads, and their
+/// changes.
 #[derive(Debug, Default)]
 pub struct AccessListBuilder {
-    /// Positions in `accounts`.
+    /// The position of each address in `accounts`.
     positions: AddressMap<u32>,
     accounts: Vec<AccountHistory>,
     changes: ChangeLog,
-    /// New codes of accounts.
+    /// Code that accounts received in this block, by code hash.
     codes: B256Map<Bytes>,
 }
 
@@ -75,44 +76,50 @@ struct Change {
 }
 
 impl AccessListBuilder {
-    /// Creates a builder with room for a block of this many plain transfers.
+    /// Creates a builder with room for a block of this many value transfers.
     pub(crate) fn with_capacity(tx_count: usize) -> Self {
         // The system calls add a few accounts.
-        let mut list = Self::default();
+        let mut builder = Self::default();
         let tx_count = tx_count + 8;
-        list.positions.reserve(2 * tx_count);
-        list.accounts.reserve(2 * tx_count);
-        list.changes.changes.reserve(5 * tx_count);
-        list
+        builder.positions.reserve(2 * tx_count);
+        builder.accounts.reserve(2 * tx_count);
+        builder.changes.changes.reserve(5 * tx_count);
+        builder
     }
 
-    /// Starts a step.
+    /// Sets the step (the block access index) to which subsequent changes belong.
     pub fn begin_step(&mut self, step: u64) {
         self.changes.step = step;
     }
 
     /// Adds an account from revm's state after a transaction or system call.
-    pub fn add(&mut self, address: Address, left: &EvmAccount) {
-        let is_gone = left.is_selfdestructed();
-        let now = if is_gone { Account::default() } else { account_of(&left.info) };
-        let before = || Ok::<_, Infallible>(Some(account_of(&left.original_info())));
-        let Ok(at) = self.position(address, before);
+    pub fn add(&mut self, address: Address, evm_account: &EvmAccount) {
+        let is_destroyed = evm_account.is_selfdestructed();
+        let present = if is_destroyed { Account::default() } else { account_of(&evm_account.info) };
+        let parent_account = || Ok::<_, Infallible>(Some(account_of(&evm_account.original_info())));
+        let Ok(position) = self.position(address, parent_account);
         // revm gives new code along with the account.
-        if self.set_account(at, &now)
-            && let Some(code) = &left.info.code
+        if self.set_account(position, &present)
+            && let Some(code) = &evm_account.info.code
         {
-            self.codes.entry(now.code_hash).or_insert_with(|| code.original_bytes());
+            self.codes.entry(present.code_hash).or_insert_with(|| code.original_bytes());
         }
-        for (slot, value) in &left.storage {
-            let history = self.accounts[at].slot(*slot, value.original_value);
-            self.changes.set(history, if is_gone { U256::ZERO } else { value.present_value });
+        for (slot, value) in &evm_account.storage {
+            let history = self.accounts[position].slot(*slot, value.original_value);
+            self.changes.set(history, if is_destroyed { U256::ZERO } else { value.present_value });
         }
     }
 
-    /// Adds an account that a plain transfer loaded. `before` is its value before the block.
-    pub(crate) fn add_transfer(&mut self, address: Address, before: Account, now: &Account) {
-        let Ok(at) = self.position(address, || Ok::<_, Infallible>(Some(before)));
-        self.set_account(at, now);
+    /// Adds an account that a value transfer loaded. `parent_account` is its value before the
+    /// block.
+    pub(crate) fn add_transfer(
+        &mut self,
+        address: Address,
+        parent_account: Account,
+        present: &Account,
+    ) {
+        let Ok(position) = self.position(address, || Ok::<_, Infallible>(Some(parent_account)));
+        self.set_account(position, present);
     }
 
     /// Adds what a transaction read and wrote, after it was committed to `state`. The fee recipient
@@ -126,74 +133,75 @@ impl AccessListBuilder {
     ) -> Result<(), DatabaseError> {
         let mut records = rwset.records();
         while let Some(account) = records.account() {
-            let at = self.position(*account.address(), || match account.read() {
+            let position = self.position(*account.address(), || match account.read() {
                 Some(Read::Account(_, account)) => Ok(account),
                 Some(Read::Codeless(_, Some(account))) => Ok(Some(account)),
                 Some(Read::Sender(_, seen, _)) if !account.is_block_read() => Ok(Some(seen)),
                 // Nothing before this step changed the account.
                 _ => parent.account(*account.address()),
             })?;
-            let now = match account.change() {
+            let present = match account.change() {
                 AccountChange::Unchanged => None,
                 AccountChange::Deleted => Some(Account::default()),
-                AccountChange::Set(mut now) => {
+                AccountChange::Set(mut present) => {
                     if let Some(assumed) = account.assumed_sender() {
-                        let actual = self.changes.value(&self.accounts[at].balance);
-                        now.balance =
-                            actual.wrapping_add(now.balance.wrapping_sub(assumed.balance));
+                        let actual = self.changes.value(&self.accounts[position].balance);
+                        present.balance =
+                            actual.wrapping_add(present.balance.wrapping_sub(assumed.balance));
                     }
-                    Some(now)
+                    Some(present)
                 }
             };
-            if let Some(now) = now
-                && self.set_account(at, &now)
-                && now.has_code()
+            if let Some(present) = present
+                && self.set_account(position, &present)
+                && present.has_code()
             {
-                self.codes.insert(now.code_hash, state.code(now.code_hash)?.original_bytes());
+                self.codes
+                    .insert(present.code_hash, state.code(present.code_hash)?.original_bytes());
             }
             if let Some(wei) = account.delta() {
-                self.credit(at, wei);
+                self.credit(position, wei);
             }
             while let Some(slot) = records.slot() {
-                let history = self.accounts[at].slot(slot.slot(), slot.old_value());
-                if let Some(now) = slot.now() {
-                    self.changes.set(history, now);
+                let history = self.accounts[position].slot(slot.slot(), slot.old_value());
+                if let Some(present) = slot.now() {
+                    self.changes.set(history, present);
                 }
             }
         }
-        let at = self.position(fee_recipient, || parent.account(fee_recipient))?;
-        self.credit(at, U256::from(rwset.tip()));
+        let position = self.position(fee_recipient, || parent.account(fee_recipient))?;
+        self.credit(position, U256::from(rwset.tip()));
         Ok(())
     }
 
-    /// Returns the list in the order that EIP-7928 prescribes.
+    /// Returns the block access list in the order that EIP-7928 prescribes.
     pub fn into_list(self) -> BlockAccessList {
         alloy_rlp::decode_exact(self.encode()).expect("it was just encoded")
     }
 
-    /// Fails if the list is longer than the block's gas limit allows.
+    /// Fails if the block access list has more items than the block's gas limit allows.
     pub(crate) fn check_len(&self, gas_limit: u64) -> Result<(), ExecutionError> {
         let got = self.item_count() as u64;
         let limit = gas_limit / ITEM_COST as u64;
         if got > limit { Err(ExecutionError::AccessListSize { got, limit }) } else { Ok(()) }
     }
 
-    /// Returns the list's RLP with its hash, which is in the header.
+    /// Returns the RLP of the block access list with its hash, which goes into the header.
     pub(crate) fn seal(self) -> Sealed<Bytes> {
         seal_rlp(self.encode())
     }
 
-    /// Seals `list` in parallel with `other`. Hashing the list is one long computation that cannot
-    /// be split across threads.
+    /// Encodes and hashes the block access list while `other_work` runs. Hashing the list is one
+    /// long computation that cannot be split across threads.
     pub(crate) fn seal_beside<T: Send>(
-        list: Option<Self>,
-        other: impl FnOnce() -> T + Send,
+        builder: Option<Self>,
+        other_work: impl FnOnce() -> T + Send,
     ) -> (Option<Sealed<Bytes>>, T) {
-        match list {
-            Some(list) if list.accounts.len() >= SEALED_BESIDE_MIN => {
-                rayon::join(|| Some(list.seal()), other)
+        match builder {
+            Some(builder) if builder.accounts.len() >= SEALED_BESIDE_MIN => {
+                rayon::join(|| Some(builder.seal()), other_work)
             }
-            list => (list.map(Self::seal), other()),
+            builder => (builder.map(Self::seal), other_work()),
         }
     }
 
@@ -201,35 +209,36 @@ impl AccessListBuilder {
         self.accounts.iter().map(|account| 1 + account.slots.len()).sum()
     }
 
-    /// Returns an account's position. One that is new to the list starts with its value `before`
-    /// the block.
+    /// Returns an account's position in the builder. A new account is added with the value that
+    /// `parent_account` returns, which is its value before the block.
     fn position<E>(
         &mut self,
         address: Address,
-        before: impl FnOnce() -> Result<Option<Account>, E>,
+        parent_account: impl FnOnce() -> Result<Option<Account>, E>,
     ) -> Result<usize, E> {
-        let at = match self.positions.entry(address) {
+        let position = match self.positions.entry(address) {
             Entry::Occupied(entry) => *entry.get(),
             Entry::Vacant(entry) => {
-                self.accounts.push(AccountHistory::new(address, before()?.unwrap_or_default()));
+                self.accounts
+                    .push(AccountHistory::new(address, parent_account()?.unwrap_or_default()));
                 *entry.insert(self.accounts.len() as u32 - 1)
             }
         };
-        Ok(at as usize)
+        Ok(position as usize)
     }
 
-    /// Sets an account after the step, without its slots. Returns whether the step changed its
-    /// code.
-    fn set_account(&mut self, at: usize, now: &Account) -> bool {
-        let account = &mut self.accounts[at];
-        self.changes.set(&mut account.balance, now.balance);
-        self.changes.set(&mut account.nonce, U256::from(now.nonce));
-        self.changes.set(&mut account.code_hash, now.code_hash.into())
+    /// Records an account's balance, nonce and code hash after the current step. Returns whether
+    /// the step changed its code.
+    fn set_account(&mut self, position: usize, present: &Account) -> bool {
+        let account = &mut self.accounts[position];
+        self.changes.set(&mut account.balance, present.balance);
+        self.changes.set(&mut account.nonce, U256::from(present.nonce));
+        self.changes.set(&mut account.code_hash, present.code_hash.into())
     }
 
-    /// Adds to a balance, modulo 2^256.
-    fn credit(&mut self, at: usize, wei: U256) {
-        let balance = &mut self.accounts[at].balance;
+    /// Adds `wei` to the balance of the account at `position`, modulo 2^256.
+    fn credit(&mut self, position: usize, wei: U256) {
+        let balance = &mut self.accounts[position].balance;
         self.changes.set(balance, self.changes.value(balance).wrapping_add(wei));
     }
 
@@ -274,22 +283,22 @@ impl AccessListBuilder {
     }
 }
 
-/// Returns the RLP of a list with its hash.
+/// Seals the RLP of a block access list with its keccak256 hash.
 pub(crate) fn seal_rlp(rlp: Vec<u8>) -> Sealed<Bytes> {
     let hash = keccak256(&rlp);
     Sealed::new_unchecked(rlp.into_boxed_slice().into(), hash)
 }
 
 impl AccountHistory {
-    fn new(address: Address, before: Account) -> Self {
+    fn new(address: Address, parent_value: Account) -> Self {
         let [balance, nonce, code_hash] =
-            [before.balance, U256::from(before.nonce), before.code_hash.into()]
-                .map(|before| History { before, last: None });
+            [parent_value.balance, U256::from(parent_value.nonce), parent_value.code_hash.into()]
+                .map(|parent_value| History { before: parent_value, last: None });
         Self { address, balance, nonce, code_hash, slots: U256Map::default() }
     }
 
-    fn slot(&mut self, slot: U256, before: U256) -> &mut History {
-        self.slots.entry(slot).or_insert(History { before, last: None })
+    fn slot(&mut self, slot: U256, parent_value: U256) -> &mut History {
+        self.slots.entry(slot).or_insert(History { before: parent_value, last: None })
     }
 }
 
@@ -308,7 +317,8 @@ impl ChangeLog {
         self.of(history).next().map_or(history.before, |change| change.value)
     }
 
-    /// Sets a value. Returns whether it has changed in this step, which may have several commits.
+    /// Records a value after the current step, and returns whether it differs from the value before
+    /// the step. A step may set the same value several times.
     fn set(&mut self, history: &mut History, value: U256) -> bool {
         if let Some(change) = self.of(history).next().filter(|change| change.step == self.step) {
             history.last = change.previous;
@@ -322,11 +332,16 @@ impl ChangeLog {
     }
 
     /// Writes the changes of a value as a list of `step, value`.
-    fn encode(&self, history: &History, out: &mut ReverseRlp, put: impl Fn(&mut ReverseRlp, U256)) {
+    fn encode(
+        &self,
+        history: &History,
+        out: &mut ReverseRlp,
+        write_value: impl Fn(&mut ReverseRlp, U256),
+    ) {
         out.list(|out| {
             for change in self.of(history) {
                 out.list(|out| {
-                    put(out, change.value);
+                    write_value(out, change.value);
                     out.number(U256::from(change.step));
                 });
             }

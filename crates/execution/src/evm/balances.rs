@@ -10,7 +10,7 @@ use crate::rwset::{BalanceDelta, Read};
 use alloy_primitives::{Address, U256};
 use revm::state::{Account as EvmAccount, EvmState};
 
-/// The balances that the current transaction read.
+/// Tracks which account balances the current transaction depends on.
 #[derive(Debug, Default)]
 pub(crate) struct BalanceReads {
     /// Whether the transaction tried to create a contract, which depends on the nonce at its
@@ -25,12 +25,12 @@ pub(crate) struct BalanceReads {
 struct Payment {
     from: Address,
     wei: U256,
-    /// The balance before the call.
+    /// The paying account's balance before the call.
     balance: U256,
 }
 
 impl BalanceReads {
-    /// Starts a transaction.
+    /// Resets the tracker for the next transaction.
     pub(crate) fn clear(&mut self) {
         self.creates = false;
         self.read.clear();
@@ -113,7 +113,7 @@ impl BalanceReads {
     }
 }
 
-/// Whether the account was created or destroyed since it was loaded.
+/// Returns whether the account was created or destroyed since it was loaded.
 fn is_replaced(account: &EvmAccount) -> bool {
     account.is_created() || account.is_selfdestructed()
 }

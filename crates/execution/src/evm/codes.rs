@@ -8,13 +8,13 @@ use blockraft_primitives::{StateReader, limits::CODE_CACHE_BYTES_MAX};
 use revm::state::Bytecode;
 use std::sync::{Arc, RwLock};
 
-/// Analysed bytecode by hash, valid for all blocks and states. Clones share the cache. It holds at
-/// most [`CODE_CACHE_BYTES_MAX`] and evicts entries that were not used recently.
+/// A cache of analysed bytecode by code hash, valid for all blocks and states. Clones share the
+/// cache. It holds at most [`CODE_CACHE_BYTES_MAX`] and evicts entries that were not used recently.
 #[derive(Clone, Debug, Default)]
 pub struct CodeCache(Arc<RwLock<Generations>>);
 
-/// The cache's two generations. When the young one fills half of the cache, it replaces the old
-/// one, which is dropped.
+/// The two generations of the bytecode cache. When the young one fills half of the cache, it
+/// replaces the old one, which is dropped.
 #[derive(Debug, Default)]
 struct Generations {
     young: B256Map<Bytecode>,
@@ -23,7 +23,8 @@ struct Generations {
     old_bytes: usize,
 }
 
-/// Upper bound on an entry's memory overhead: a jump table and its share of the two maps.
+/// Upper bound on the memory overhead of a bytecode cache entry: a jump table and its share of the
+/// two maps.
 const ENTRY_BYTES: usize = 512;
 
 impl CodeCache {
@@ -68,7 +69,7 @@ impl CodeCache {
     }
 }
 
-/// Analysed code by hash, from the cache if there is one, else from the state.
+/// Returns analysed bytecode by hash, from the cache if there is one, else from the state.
 pub(crate) fn code_of(
     cache: Option<&CodeCache>,
     reader: &dyn StateReader,

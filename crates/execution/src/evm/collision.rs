@@ -10,12 +10,9 @@
 //! Such accounts are from before EIP-161 (a constructor that stored something and returned no
 //! code), or from a genesis file.
 
-use super::coinbase::with_block_instructions;
-use alloy_evm::{Database, EthEvm, EvmEnv, eth::EthEvmBuilder, precompiles::PrecompilesMap};
 use alloy_primitives::{Address, B256, KECCAK256_EMPTY};
 use blockraft_primitives::Account;
 use revm::{
-    inspector::NoOpInspector,
     interpreter::{
         Host, InstructionContext, InstructionExecResult, InterpreterTypes, instructions::host,
         interpreter_types::StackTr,
@@ -27,9 +24,9 @@ use revm::{
 /// Sentinel code hash for an account that has storage but no nonce or code.
 pub(crate) const TAKEN: B256 = B256::ZERO;
 
-/// Returns whether existing storage prevents contract creation in `fork` (EIP-7610).
-pub(crate) fn guards_storage(fork: SpecId) -> bool {
-    fork < SpecId::AMSTERDAM
+/// Returns whether existing storage prevents contract creation in `hardfork` (EIP-7610).
+pub(crate) fn guards_storage(hardfork: SpecId) -> bool {
+    hardfork < SpecId::AMSTERDAM
 }
 
 /// Returns whether the account has no nonce and no code, so that only storage could prevent a
@@ -43,14 +40,6 @@ pub(crate) fn code_hash(info: &AccountInfo) -> B256 {
     if info.code_hash == TAKEN { KECCAK256_EMPTY } else { info.code_hash }
 }
 
-/// Creates an EVM that hides [`TAKEN`] from contracts and meters SSTORE as its fork requires.
-pub(crate) fn new_evm<DB: Database>(
-    db: DB,
-    env: EvmEnv,
-) -> EthEvm<DB, NoOpInspector, PrecompilesMap> {
-    with_block_instructions(EthEvmBuilder::new(db, env).build(), false)
-}
-
 /// EXTCODEHASH that returns zero only for empty accounts, and the empty code hash for the sentinel.
 pub(super) fn extcodehash<W: InterpreterTypes, H: Host + ?Sized>(
     context: InstructionContext<'_, H, W>,
@@ -58,7 +47,8 @@ pub(super) fn extcodehash<W: InterpreterTypes, H: Host + ?Sized>(
     let InstructionContext { interpreter, host } = context;
     let address = interpreter.stack.top().map(|top| Address::from_word(B256::from(*top)));
     host::extcodehash(InstructionContext { interpreter: &mut *interpreter, host: &mut *host })?;
-    if let (Some(address), Some(top)) = (address, interpreter.stack.top())
+    if let Some(address) = address
+        && let Some(top) = interpreter.stack.top()
         && top.is_zero()
         && host
             .load_account_info_skip_cold_load(address, false, false)

@@ -22,12 +22,12 @@ const SET_GAS: u64 = 20_000 - NO_CHANGE_GAS;
 /// Cost of overwriting a non-zero slot, excluding the base cost of every SSTORE.
 const RESET_GAS: u64 = 5_000 - NO_CHANGE_GAS;
 
-/// Whether the rules of block `number` are Constantinople's.
+/// Returns whether block `number` follows Constantinople's rules, and not yet Petersburg's.
 pub(crate) fn is_in_force(spec: &ChainSpec, number: u64) -> bool {
     spec.is_constantinople_active_at_block(number) && !spec.is_petersburg_active_at_block(number)
 }
 
-/// Sets the prices of Constantinople.
+/// Sets Constantinople's SSTORE gas prices (EIP-1283).
 pub(crate) fn set_prices(cfg: &mut CfgEnv) {
     cfg.set_spec_and_mainnet_gas_params(SpecId::PETERSBURG);
     cfg.gas_params.override_gas([

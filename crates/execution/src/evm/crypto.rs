@@ -24,8 +24,8 @@ impl Crypto for WithoutSetup {
     }
 }
 
-/// Installs this crypto provider for all EVMs in the process. revm fixes the provider when the
-/// first precompile runs.
+/// Installs the blst-based crypto provider for all EVMs in the process. revm fixes the provider
+/// when the first precompile runs.
 pub(super) fn install() {
     static INSTALLED: Once = Once::new();
     // If installation fails, the default provider stays, and it gives the same results.

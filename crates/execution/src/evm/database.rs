@@ -13,8 +13,8 @@ use revm::{
 };
 use std::sync::Arc;
 
-/// The state could not be read. Shared, because revm takes its database's errors by value while the
-/// block's state keeps the first one.
+/// An error in reading the state for the EVM. It is reference-counted, because revm takes its
+/// database's errors by value while the block's state keeps the first one.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error(transparent)]
 pub struct DatabaseError(Cause);
@@ -28,8 +28,8 @@ enum Cause {
 }
 
 impl DatabaseError {
-    /// Aborts a transaction that exceeded its time limit. A database error is the only typed error
-    /// that an instruction can raise.
+    /// The error that aborts a transaction that exceeded its time limit. A database error is the
+    /// only typed error that an instruction can raise.
     pub(super) const OVERDUE: Self = Self(Cause::Overdue);
 
     pub(super) fn is_overdue(&self) -> bool {
@@ -45,7 +45,8 @@ impl From<StateError> for DatabaseError {
     }
 }
 
-/// The parent of a running block. BLOCKHASH needs its hash before any store has it.
+/// The number and hash of the parent of the block being executed. BLOCKHASH needs its hash before
+/// any store has it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ParentBlock {
     number: u64,
@@ -53,12 +54,12 @@ pub(crate) struct ParentBlock {
 }
 
 impl ParentBlock {
-    /// The parent of the block with this header.
+    /// Returns the parent of the block with this header.
     pub(crate) fn of(header: &Header) -> Self {
         Self { number: header.number.saturating_sub(1), hash: header.parent_hash }
     }
 
-    /// The hash of this block or, from `reader`, of an older one.
+    /// Returns the hash of block `number`: the parent's own hash, or an older one from `reader`.
     pub(crate) fn block_hash(
         self,
         reader: &dyn StateReader,
@@ -78,9 +79,9 @@ pub struct StateDatabase<S> {
 }
 
 impl<S> StateDatabase<S> {
-    /// Creates the database for an EVM that runs `fork`.
-    pub fn new(reader: S, fork: SpecId) -> Self {
-        Self { reader, guards_storage: collision::guards_storage(fork) }
+    /// Creates the database for an EVM that runs `hardfork`.
+    pub fn new(reader: S, hardfork: SpecId) -> Self {
+        Self { reader, guards_storage: collision::guards_storage(hardfork) }
     }
 
     /// Returns the underlying state reader.
@@ -94,9 +95,9 @@ impl<S: StateReader> DatabaseRef for StateDatabase<S> {
 
     fn basic_ref(&self, address: Address) -> Result<Option<AccountInfo>, Self::Error> {
         let Some(account) = self.reader.account(address)? else { return Ok(None) };
-        let is_taken =
+        let has_storage_only =
             self.guards_storage && is_open(&account) && self.reader.has_storage(address)?;
-        Ok(Some(account_info(account, is_taken)))
+        Ok(Some(account_info(account, has_storage_only)))
     }
 
     fn code_by_hash_ref(&self, code_hash: B256) -> Result<Bytecode, Self::Error> {
@@ -112,19 +113,19 @@ impl<S: StateReader> DatabaseRef for StateDatabase<S> {
     }
 }
 
-/// Converts an account to revm's type, without its code, which revm loads by hash. `is_taken` means
-/// that storage alone prevents a creation at this address.
-pub(crate) fn account_info(account: Account, is_taken: bool) -> AccountInfo {
+/// Converts an account to revm's type, without its code, which revm loads by hash.
+/// `has_storage_only` means that storage alone prevents a creation at this address.
+pub(crate) fn account_info(account: Account, has_storage_only: bool) -> AccountInfo {
     AccountInfo {
         balance: account.balance,
         nonce: account.nonce,
-        code_hash: if is_taken { TAKEN } else { account.code_hash },
+        code_hash: if has_storage_only { TAKEN } else { account.code_hash },
         account_id: None,
         code: None,
     }
 }
 
-/// Converts revm's account to ours, dropping the code.
+/// Converts revm's account to an [`Account`], dropping the code.
 pub(crate) fn account_of(info: &AccountInfo) -> Account {
     Account { nonce: info.nonce, balance: info.balance, code_hash: collision::code_hash(info) }
 }

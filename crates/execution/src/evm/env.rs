@@ -17,13 +17,13 @@ use revm::{context::TxEnv, primitives::hardfork::SpecId};
 /// transactions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BlockAttributes {
-    /// Unix time in seconds, not below the parent's.
+    /// Block timestamp in Unix seconds, not below the parent's.
     pub timestamp: u64,
-    /// Receives the priority fees.
+    /// The account that receives the block's priority fees.
     pub fee_recipient: Address,
     /// Target gas limit; a block moves towards it by less than 1/1024 of the parent's (EIP-1559).
     pub gas_limit: u64,
-    /// PREVRANDAO (EIP-4399).
+    /// The value that the PREVRANDAO opcode returns (EIP-4399).
     pub prev_randao: B256,
     /// The header's extra data, at most 32 bytes.
     pub extra_data: Bytes,
@@ -41,7 +41,7 @@ pub struct BlockAttributes {
     pub base_fee: Option<u64>,
     /// Whether to use `gas_limit` exactly, ignoring the bound on the change from the parent's.
     pub exact_gas_limit: bool,
-    /// The difficulty of a block before the merge; 1 where absent.
+    /// The difficulty of a block before the merge. Defaults to 1.
     pub difficulty: Option<U256>,
 }
 
@@ -52,7 +52,8 @@ pub fn evm_env(spec: &ChainSpec, header: &Header) -> EvmEnv {
     let blob_params = spec.blob_params(header.timestamp);
     let mut env = EvmEnv::for_eth_block(header, spec, spec.chain_id, blob_params);
     env.block_env.beneficiary = spec.fee_recipient(header);
-    // A signers' chain, and one that was taken over, pass from London to later forks without Paris.
+    // A proof-of-authority chain, and one that was taken over, pass from London to later hardforks
+    // without Paris.
     if env.cfg_env.spec == SpecId::LONDON && spec.is_merged(header) {
         env.cfg_env.spec = SpecId::MERGE;
     }
@@ -79,8 +80,8 @@ pub fn evm_env(spec: &ChainSpec, header: &Header) -> EvmEnv {
     env
 }
 
-/// The environment of a transaction. alloy-evm's conversion gives the same and takes longer,
-/// because it starts from revm's default environment.
+/// Returns revm's environment of a transaction. alloy-evm's conversion gives the same result but is
+/// slower, because it starts from revm's default environment.
 pub(crate) fn tx_env(tx: &Transaction) -> TxEnv {
     if let TxEnvelope::Eip4844(_) | TxEnvelope::Eip7702(_) = ***tx {
         return tx.as_ref().to_tx_env();
@@ -104,8 +105,8 @@ pub(crate) fn tx_env(tx: &Transaction) -> TxEnv {
 }
 
 /// Returns the header of the next block on `parent`, with the fields that are known before
-/// execution. Roots, bloom and gas used have their empty values, and fields that the fork lacks are
-/// `None`. If no consensus client supplies slot numbers, the first block that has one uses its
+/// execution. Roots, bloom and gas used have their empty values, and fields that the hardfork lacks
+/// are `None`. If no consensus client supplies slot numbers, the first block that has one uses its
 /// height.
 pub fn next_header(
     spec: &ChainSpec,
@@ -113,35 +114,35 @@ pub fn next_header(
     attributes: &BlockAttributes,
 ) -> Header {
     let number = parent.number + 1;
-    let time = attributes.timestamp;
-    let merged = spec.is_merged_after(parent);
-    let shanghai = spec.is_shanghai_active_at_timestamp(time);
-    let cancun = spec.is_cancun_active_at_timestamp(time);
-    let prague = spec.is_prague_active_at_timestamp(time);
-    let amsterdam = spec.is_amsterdam_active_at_timestamp(time);
+    let timestamp = attributes.timestamp;
+    let is_merged = spec.is_merged_after(parent);
+    let is_shanghai = spec.is_shanghai_active_at_timestamp(timestamp);
+    let is_cancun = spec.is_cancun_active_at_timestamp(timestamp);
+    let is_prague = spec.is_prague_active_at_timestamp(timestamp);
+    let is_amsterdam = spec.is_amsterdam_active_at_timestamp(timestamp);
     let next_slot = || parent.slot_number.unwrap_or(parent.number).saturating_add(1);
     let excess_blob_gas = spec
-        .blob_params(time)
+        .blob_params(timestamp)
         .map(|params| parent.next_block_excess_blob_gas(params).unwrap_or_default());
     Header {
         parent_hash: parent.hash(),
         beneficiary: attributes.fee_recipient,
-        difficulty: if merged { U256::ZERO } else { attributes.difficulty.unwrap_or(U256::ONE) },
+        difficulty: if is_merged { U256::ZERO } else { attributes.difficulty.unwrap_or(U256::ONE) },
         number,
         gas_limit: next_gas_limit(spec, parent, attributes),
-        timestamp: time,
+        timestamp,
         extra_data: attributes.extra_data.clone(),
         mix_hash: attributes.prev_randao,
         base_fee_per_gas: next_base_fee(spec, parent, attributes),
-        withdrawals_root: shanghai
+        withdrawals_root: is_shanghai
             .then(|| alloy_consensus::proofs::calculate_withdrawals_root(&attributes.withdrawals)),
-        blob_gas_used: cancun.then_some(0),
-        excess_blob_gas: if cancun { excess_blob_gas } else { None },
-        parent_beacon_block_root: cancun
+        blob_gas_used: is_cancun.then_some(0),
+        excess_blob_gas: if is_cancun { excess_blob_gas } else { None },
+        parent_beacon_block_root: is_cancun
             .then(|| attributes.parent_beacon_block_root.unwrap_or_default()),
-        requests_hash: prague.then_some(alloy_eips::eip7685::EMPTY_REQUESTS_HASH),
-        block_access_list_hash: amsterdam.then_some(EMPTY_BLOCK_ACCESS_LIST_HASH),
-        slot_number: amsterdam.then(|| attributes.slot_number.unwrap_or_else(next_slot)),
+        requests_hash: is_prague.then_some(alloy_eips::eip7685::EMPTY_REQUESTS_HASH),
+        block_access_list_hash: is_amsterdam.then_some(EMPTY_BLOCK_ACCESS_LIST_HASH),
+        slot_number: is_amsterdam.then(|| attributes.slot_number.unwrap_or_else(next_slot)),
         ..Default::default()
     }
 }
@@ -152,15 +153,15 @@ fn next_gas_limit(spec: &ChainSpec, parent: &Header, attributes: &BlockAttribute
     if attributes.exact_gas_limit {
         return attributes.gas_limit;
     }
-    let london = spec.is_london_active_at_block(parent.number + 1);
-    let from = if london && parent.base_fee_per_gas.is_none() {
+    let is_london = spec.is_london_active_at_block(parent.number + 1);
+    let parent_gas_limit = if is_london && parent.base_fee_per_gas.is_none() {
         let elasticity = BaseFeeParams::ethereum().elasticity_multiplier as u64;
         // A valid gas limit is below 2^63.
         parent.gas_limit.saturating_mul(elasticity).min(i64::MAX as u64)
     } else {
         parent.gas_limit
     };
-    calculate_block_gas_limit(from, attributes.gas_limit)
+    calculate_block_gas_limit(parent_gas_limit, attributes.gas_limit)
 }
 
 fn next_base_fee(spec: &ChainSpec, parent: &Header, attributes: &BlockAttributes) -> Option<u64> {

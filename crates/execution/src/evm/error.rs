@@ -1,4 +1,4 @@
-//! Why a block could not be built or is not valid.
+//! Errors of executing and building blocks.
 
 use super::database::DatabaseError;
 use alloy_consensus::Header;
@@ -6,7 +6,7 @@ use alloy_evm::block::BlockExecutionError;
 use alloy_primitives::{B256, Bloom};
 use revm::context_interface::result::InvalidTransaction;
 
-/// A block is invalid or could not be built.
+/// The reason why a block is invalid or could not be built.
 #[derive(Debug, thiserror::Error)]
 pub enum ExecutionError {
     /// The parent state could not be read. The block may be valid.
@@ -15,38 +15,38 @@ pub enum ExecutionError {
     /// A transaction of an existing block is invalid at its position.
     #[error("transaction {index} ({hash}) is invalid: {error}")]
     Transaction {
-        /// Index in the block.
+        /// Index of the transaction in the block.
         index: usize,
         /// Transaction hash.
         hash: B256,
-        /// The broken rule.
+        /// The validity rule that the transaction violates.
         error: InvalidTransaction,
     },
-    /// A transaction asks for more gas than the block has left.
+    /// A transaction's gas limit exceeds the block's remaining gas.
     #[error(
         "transaction {index} ({hash}) does not fit: gas limit {gas_limit}, the block has {available} left"
     )]
     GasLimit {
-        /// Index in the block.
+        /// Index of the transaction in the block.
         index: usize,
         /// Transaction hash.
         hash: B256,
         /// The transaction's gas limit.
         gas_limit: u64,
-        /// Gas that was left.
+        /// The block's remaining gas before the transaction.
         available: u64,
     },
     /// The EVM itself failed on a transaction of an existing block.
     #[error("transaction {index} ({hash}) made the executor fail: {reason}")]
     Poison {
-        /// Index in the block.
+        /// Index of the transaction in the block.
         index: usize,
         /// Transaction hash.
         hash: B256,
         /// The EVM's error, or "panic".
         reason: String,
     },
-    /// A system call or a deposit log that the fork's rules reject.
+    /// A system call failed, or a deposit log is invalid under the hardfork's rules.
     #[error("block processing failed: {0}")]
     System(#[source] BlockExecutionError),
     /// A header field differs from the result of execution.
@@ -54,24 +54,24 @@ pub enum ExecutionError {
     Header {
         /// Block height.
         number: u64,
-        /// The first field that differs.
+        /// The first header field that differs from the result of execution.
         mismatch: HeaderMismatch,
     },
     /// The block access list exceeds its limit of one account or slot per 2,000 gas of the block's
     /// gas limit (EIP-7928).
     #[error("block access list of {got} accounts and slots, at most {limit} are allowed")]
     AccessListSize {
-        /// Accounts and slots that the block loads.
+        /// Number of accounts and slots that the block loads.
         got: u64,
-        /// The maximum that the block's gas limit allows.
+        /// The maximum number of accounts and slots that the block's gas limit allows.
         limit: u64,
     },
-    /// The timestamp is before the parent's.
+    /// The new block's timestamp is before its parent's.
     #[error("timestamp {got} is below the parent's {parent}")]
     Timestamp {
-        /// The given timestamp.
+        /// The new block's timestamp.
         got: u64,
-        /// The parent's.
+        /// The parent block's timestamp.
         parent: u64,
     },
     /// The extra data is longer than 32 bytes.
@@ -88,49 +88,52 @@ pub enum HeaderMismatch {
     /// The gas used differs from the sum over the transactions.
     #[error("gas used {got}, expected {expected}")]
     GasUsed {
-        /// The value in the header.
+        /// The value in the block header.
         got: u64,
-        /// From execution.
+        /// The value that execution computed.
         expected: u64,
     },
-    /// The receipts root differs.
+    /// The header's receipts root differs from the computed one.
     #[error("receipts root {got}, expected {expected}")]
     ReceiptsRoot {
-        /// The value in the header.
+        /// The value in the block header.
         got: B256,
-        /// From execution.
+        /// The value that execution computed.
         expected: B256,
     },
-    /// The logs bloom differs.
+    /// The header's logs bloom differs from the computed one.
     #[error("logs bloom {got}, expected {expected}")]
     LogsBloom {
-        /// The value in the header.
+        /// The value in the block header.
         got: Box<Bloom>,
-        /// From execution.
+        /// The value that execution computed.
         expected: Box<Bloom>,
     },
-    /// The blob gas used differs (EIP-4844). It is absent before Cancun.
+    /// The header's blob gas used differs from the computed one (EIP-4844). It is absent before
+    /// Cancun.
     #[error("blob gas used {got:?}, expected {expected:?}")]
     BlobGasUsed {
-        /// The value in the header.
+        /// The value in the block header.
         got: Option<u64>,
-        /// From execution.
+        /// The value that execution computed.
         expected: Option<u64>,
     },
-    /// The requests hash differs (EIP-7685). It is absent before Prague.
+    /// The header's requests hash differs from the computed one (EIP-7685). It is absent before
+    /// Prague.
     #[error("requests hash {got:?}, expected {expected:?}")]
     RequestsHash {
-        /// The value in the header.
+        /// The value in the block header.
         got: Option<B256>,
-        /// From execution.
+        /// The value that execution computed.
         expected: Option<B256>,
     },
-    /// The block access list hash differs (EIP-7928). It is absent before Amsterdam.
+    /// The header's block access list hash differs from the computed one (EIP-7928). It is absent
+    /// before Amsterdam.
     #[error("block access list hash {got:?}, expected {expected:?}")]
     AccessListHash {
-        /// The value in the header.
+        /// The value in the block header.
         got: Option<B256>,
-        /// From execution.
+        /// The value that execution computed.
         expected: Option<B256>,
     },
 }

@@ -29,14 +29,15 @@ use std::{
     panic::{AssertUnwindSafe, catch_unwind},
 };
 
-/// How an executor treats the state that it runs on.
+/// The kind of state that a transaction executor runs on, which decides how it checks the sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ExecutorMode {
-    /// The state is the committed one, so an invalid transaction is refused.
+    /// The state is the committed one, so an invalid transaction is rejected.
     Committed,
     /// The state is a worker's, and the [sender's nonce and funds](super::sender) are assumed.
     Speculative,
-    /// See [`execute_legacy_share`](crate::execute_legacy_share).
+    /// The state is a worker's, and outcomes match those of release 0.3: see
+    /// [`execute_legacy_share`](crate::execute_legacy_share).
     Legacy,
 }
 
@@ -58,17 +59,17 @@ impl<'a, S: StateSource> TxExecutor<'a, S> {
         env: EvmEnv,
         watchdog: Option<Watchdog>,
     ) -> Self {
-        let transfers = TransferRules::new(&env.cfg_env, &env.block_env);
-        let prices = CallPrices::new(&env.cfg_env.gas_params);
+        let transfer_rules = TransferRules::new(&env.cfg_env, &env.block_env);
+        let calldata_prices = CallPrices::new(&env.cfg_env.gas_params);
         let evm = new_evm(state, &env, watchdog.clone());
-        Self { state, mode, env, watchdog, transfers, prices, evm }
+        Self { state, mode, env, watchdog, transfers: transfer_rules, prices: calldata_prices, evm }
     }
 
     pub(crate) fn fee_recipient(&self) -> Address {
         self.transfers.fee_recipient()
     }
 
-    /// The state that transactions read.
+    /// Returns the state that transactions read.
     pub(crate) fn state(&self) -> &'a S {
         self.state
     }
@@ -106,9 +107,9 @@ impl<'a, S: StateSource> TxExecutor<'a, S> {
         output.result = None;
         match result {
             Ok(result) => output.result = Some(result),
-            Err(refusal) => {
+            Err(rejection) => {
                 output.writes.clear();
-                return Err(refusal);
+                return Err(rejection);
             }
         }
         Ok(())
@@ -127,7 +128,8 @@ impl<'a, S: StateSource> TxExecutor<'a, S> {
             let gas_used = GasUsed::before_amsterdam(TRANSFER_GAS);
             return Ok(TxResult { success: true, gas_used, logs });
         }
-        // Discard the reads that ruled out a plain transfer, because the EVM repeats them.
+        // Discard the reads that ruled out the value transfer fast path, because the EVM repeats
+        // them.
         self.database().clear_reads();
         let EvmResult { success, gas_used, logs, mut state } =
             handler::transact(&mut self.evm, tx, &self.prices, TipPayment::ByCaller)?;
@@ -178,7 +180,7 @@ impl<'a, S: StateSource> TxExecutor<'a, S> {
     }
 
     /// Records reads for the slots of a contract whose creation was attempted. revm does not read
-    /// them, because an address with storage cannot be created at.
+    /// them, because no contract can be created at an address that has storage.
     fn record_new_slots(&mut self, state: &EvmState) {
         let database = self.database();
         let read = database.reads.iter().filter(|read| matches!(read, Read::Slot(..))).count();
@@ -201,7 +203,7 @@ impl<'a, S: StateSource> TxExecutor<'a, S> {
         }
     }
 
-    /// Runs a plain transfer without the EVM and returns its logs. Returns `None` and writes
+    /// Runs a value transfer without the EVM and returns its logs. Returns `None` and writes
     /// nothing if the fast path does not apply.
     fn transfer(
         &mut self,

@@ -51,19 +51,19 @@ pub(crate) type BlockEvm<DB> = RevmEvm<
     EthFrame,
 >;
 
-/// An EVM that records what transactions read.
+/// Creates an EVM that records what transactions read.
 pub(crate) fn new_evm<S: StateSource>(
-    view: TxDatabase<'_, S>,
+    database: TxDatabase<'_, S>,
     env: EvmEnv,
 ) -> BlockEvm<TxDatabase<'_, S>> {
-    let mut evm = instructions::new_evm(view, env).into_inner();
+    let mut evm = instructions::new_evm(database, env).into_inner();
     let table = evm.instruction.instruction_table_mut();
     table[usize::from(opcode::RETURN)] = Instruction::new(return_from_call);
     evm
 }
 
-/// RETURN. Copies nothing at the end of a transaction's outermost call, whose return data is not
-/// used.
+/// The RETURN instruction, except that it copies nothing at the end of a transaction's outermost
+/// call, whose return data is not used.
 fn return_from_call<S: StateSource>(
     InstructionContext { interpreter, host }: InstructionContext<
         '_,
@@ -72,10 +72,10 @@ fn return_from_call<S: StateSource>(
     >,
 ) -> InstructionExecResult {
     let input = &interpreter.input;
-    let is_last = input.depth == 0 && input.bytecode_address.is_some();
-    if is_last && let [.., len, from] = interpreter.stack.data().as_slice() {
+    let is_outermost_call = input.depth == 0 && input.bytecode_address.is_some();
+    if is_outermost_call && let [.., len, offset] = interpreter.stack.data().as_slice() {
         // If memory has to grow first, revm charges for it.
-        let is_allocated = from.saturating_add(*len) <= U256::from(interpreter.memory.size());
+        let is_allocated = offset.saturating_add(*len) <= U256::from(interpreter.memory.size());
         if is_allocated {
             interpreter.stack.set(1, U256::ZERO)?;
         }
@@ -83,21 +83,22 @@ fn return_from_call<S: StateSource>(
     control::ret(InstructionContext { interpreter, host })
 }
 
-/// The result of a transaction.
+/// The result of running a transaction in the EVM: its receipt data and uncommitted state.
 pub(crate) struct EvmResult {
     pub(crate) success: bool,
     pub(crate) gas_used: GasUsed,
     pub(crate) logs: Vec<Log>,
-    /// The accounts that it loaded.
+    /// revm's post-transaction state of the accounts that the transaction loaded.
     pub(crate) state: EvmState,
 }
 
 /// How the tip is credited to the fee recipient.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TipPayment {
+    /// The EVM credits the tip to the fee recipient's account.
     ByEvm,
-    /// By the caller, with a balance delta. Otherwise each transaction would depend on the balance
-    /// that the previous one wrote.
+    /// The caller credits the tip as a balance delta. Otherwise each transaction would depend on
+    /// the balance that the previous one wrote.
     ByCaller,
 }
 
@@ -106,10 +107,10 @@ pub(crate) fn transact<DB: BlockDatabase>(
     evm: &mut BlockEvm<DB>,
     tx: &Transaction,
     prices: &CallPrices,
-    tip: TipPayment,
+    tip_payment: TipPayment,
 ) -> Result<EvmResult, EVMError<DatabaseError>> {
     evm.ctx.set_tx(tx_env(tx));
-    let result = TxHandler { prices, tip, evm: PhantomData }.run_for_receipt(evm);
+    let result = TxHandler { prices, tip: tip_payment, evm: PhantomData }.run_for_receipt(evm);
     learn(tx);
     evm.ctx.local_mut().clear();
     evm.frame_stack().clear();
@@ -130,9 +131,9 @@ fn take_logs<DB: BlockDatabase>(evm: &mut BlockEvm<DB>) -> Vec<Log> {
     let journal = &mut evm.ctx.journaled_state.inner;
     // As revm does before it returns the logs.
     journal.eip8246_clear_selfdestructed_accounts();
-    let logged = &mut journal.logs;
-    let mut logs = Vec::with_capacity(logged.len());
-    logs.append(logged);
+    let journal_logs = &mut journal.logs;
+    let mut logs = Vec::with_capacity(journal_logs.len());
+    logs.append(journal_logs);
     logs
 }
 
@@ -144,7 +145,7 @@ pub(crate) fn recycle_state<DB: BlockDatabase>(evm: &mut BlockEvm<DB>, mut state
     }
 }
 
-/// revm's own handler.
+/// revm's unmodified mainnet handler.
 type Revm<DB> = MainnetHandler<BlockEvm<DB>, EVMError<DatabaseError>, EthFrame>;
 
 /// revm's handler with fast paths that give the same result.
@@ -192,8 +193,8 @@ impl<DB: BlockDatabase> Handler for TxHandler<'_, DB> {
         evm: &mut Self::Evm,
     ) -> Result<InitialAndFloorGas, Self::Error> {
         let tx = &evm.ctx.tx;
-        let is_plain = tx.access_list.is_empty() && tx.authorization_list.is_empty();
-        if evm.ctx.cfg.spec < SpecId::AMSTERDAM && tx.kind.is_call() && is_plain {
+        let has_no_lists = tx.access_list.is_empty() && tx.authorization_list.is_empty();
+        if evm.ctx.cfg.spec < SpecId::AMSTERDAM && tx.kind.is_call() && has_no_lists {
             let gas = self.prices.of(&tx.data);
             if gas.initial_total_gas().max(gas.floor_gas()) <= tx.gas_limit {
                 return Ok(gas);
@@ -202,13 +203,13 @@ impl<DB: BlockDatabase> Handler for TxHandler<'_, DB> {
         Revm::default().validate_initial_tx_gas(evm)
     }
 
-    /// Like revm's loop, but calls start after their [prologue](prologue).
+    /// Runs revm's frame loop, except that calls start after their cached prologue.
     fn run_exec_loop(
         &mut self,
         evm: &mut Self::Evm,
-        first: FrameInit,
+        first_frame: FrameInit,
     ) -> Result<FrameResult, Self::Error> {
-        if let Some(result) = begin(evm, first)? {
+        if let Some(result) = begin(evm, first_frame)? {
             return Ok(result);
         }
         loop {
@@ -247,17 +248,22 @@ pub(crate) struct CallPrices {
 
 impl CallPrices {
     pub(crate) fn new(prices: &GasParams) -> Self {
-        let of = |input| prices.initial_tx_gas(input, false, 0, 0, 0, None);
-        Self { without_input: of(&[]), with_zero: of(&[0]), with_other: of(&[1]) }
+        let initial_gas = |input| prices.initial_tx_gas(input, false, 0, 0, 0, None);
+        Self {
+            without_input: initial_gas(&[]),
+            with_zero: initial_gas(&[0]),
+            with_other: initial_gas(&[1]),
+        }
     }
 
-    /// The gas of a call with this input. All non-zero bytes cost the same.
+    /// Returns the intrinsic gas and the gas floor of a call with this calldata. All non-zero bytes
+    /// cost the same.
     fn of(&self, input: &[u8]) -> InitialAndFloorGas {
         let zeros = count_zeros(input);
-        let others = input.len() as u64 - zeros;
+        let nonzeros = input.len() as u64 - zeros;
         let sum = |gas: fn(&InitialAndFloorGas) -> u64| {
             let base = gas(&self.without_input);
-            base + zeros * (gas(&self.with_zero) - base) + others * (gas(&self.with_other) - base)
+            base + zeros * (gas(&self.with_zero) - base) + nonzeros * (gas(&self.with_other) - base)
         };
         InitialAndFloorGas::new(
             sum(InitialAndFloorGas::initial_regular_gas),
@@ -272,7 +278,8 @@ fn count_zeros(input: &[u8]) -> u64 {
     input.chunks(u8::MAX.into()).map(|bytes| u64::from(count(bytes))).sum()
 }
 
-/// Prepares a call. Returns its result if there is nothing to run.
+/// Initialises a call frame and skips its cached prologue. Returns the call's result if it has no
+/// code to run.
 fn begin<DB: BlockDatabase>(
     evm: &mut BlockEvm<DB>,
     call: FrameInit,

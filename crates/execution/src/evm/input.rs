@@ -12,15 +12,16 @@ use blockraft_primitives::{ChainSpec, Hardfork, Transaction};
 use revm::primitives::hardfork::SpecId;
 use std::{fmt, ops::RangeInclusive};
 
-/// Forks in which blocks run in parallel. Earlier forks keep empty accounts (before EIP-161).
+/// Hardforks in which blocks may run in parallel. Earlier hardforks keep empty accounts (before
+/// EIP-161).
 pub(crate) const PARALLEL_FORKS: RangeInclusive<SpecId> =
     SpecId::SPURIOUS_DRAGON..=SpecId::AMSTERDAM;
 
-// A new hard fork runs serially and without fast paths until it is added to `PARALLEL_FORKS`. Its
-// system calls and header fields belong in `system.rs` and `env.rs`.
+// A new hardfork runs serially and without fast paths until it is added to `PARALLEL_FORKS`. Its
+// system calls and header fields belong in `pre_post_execution.rs` and `env.rs`.
 const _: () = Hardfork::Amsterdam.assert_newest();
 
-/// An existing block to execute.
+/// An existing block to execute, with its chain specification.
 #[derive(Clone, Copy, Debug)]
 pub struct BlockInput<'a> {
     /// The chain specification.
@@ -35,7 +36,8 @@ pub struct BlockInput<'a> {
     pub withdrawals: &'a [Withdrawal],
 }
 
-/// A block to be built: see [`build_block`](crate::build_block).
+/// The parent, attributes and candidate transactions of a block to build: see
+/// [`build_block`](crate::build_block).
 #[derive(Clone, Copy, Debug)]
 pub struct BuildInput<'a> {
     /// The chain specification.
@@ -51,24 +53,26 @@ pub struct BuildInput<'a> {
 /// Options for executing or building a block. Only the time limits can affect the result.
 #[derive(Default)]
 pub struct ExecutionOptions {
-    /// Threads of the current rayon pool to use.
+    /// Number of threads of the current rayon pool to use.
     pub threads: usize,
     /// Outcomes that other members computed on the same parent state, by the index of their
     /// transaction. Missing, stale and duplicate ones only cost time.
     pub remote_outcomes: Vec<(usize, Outcome)>,
-    /// Outcomes of [`execute_prefix`](crate::execute_prefix). They take precedence over remote
-    /// ones.
+    /// Outcomes of the block's first transactions, from [`execute_prefix`](crate::execute_prefix).
+    /// They take precedence over remote ones.
     pub early_outcomes: Vec<(usize, Outcome)>,
     /// The thread that should run each transaction. The engine chooses one for a transaction
     /// without an entry.
     pub planned_threads: Vec<Option<usize>>,
-    /// Whether to collect [`BlockResult::writes`](crate::BlockResult::writes).
+    /// Whether to collect the accounts and slots that each transaction writes, in
+    /// [`BlockResult::writes`](crate::BlockResult::writes).
     pub record_writes: bool,
     /// Aborts transactions that run for too long.
     pub watchdog: Option<Watchdog>,
-    /// Stops adding transactions to a block being built, and ends a share early.
+    /// The deadline after which a block being built takes no more transactions, and a member stops
+    /// executing its share of a block.
     pub deadline: Option<Deadline>,
-    /// Analysed codes of earlier blocks.
+    /// The cache of analysed bytecode that is shared across blocks.
     pub code_cache: Option<CodeCache>,
 }
 
@@ -88,7 +92,8 @@ impl fmt::Debug for ExecutionOptions {
     }
 }
 
-/// An estimate of how many accounts transactions touch: senders, and receivers of plain transfers.
+/// Estimates how many accounts the transactions touch: their senders, and the receivers of value
+/// transfers.
 pub(crate) fn account_count<'a>(transactions: impl IntoIterator<Item = &'a Transaction>) -> usize {
     transactions.into_iter().map(|tx| if tx.input().is_empty() { 2 } else { 1 }).sum()
 }

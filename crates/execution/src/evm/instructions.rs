@@ -4,8 +4,10 @@
 mod chains;
 pub(crate) mod mappings;
 
-use super::balances::BalanceReads;
-use super::{collision, database::DatabaseError, signatures, watchdog::Watch};
+use super::{
+    balances::BalanceReads, block_instructions::new_base_evm, database::DatabaseError, signatures,
+    watchdog::Watch,
+};
 use alloy_evm::{EthEvm, EvmEnv, eth::EthEvmContext, precompiles::PrecompilesMap};
 use alloy_primitives::{Address, U256};
 use revm::{
@@ -27,36 +29,36 @@ use std::fmt;
 pub(crate) trait BlockDatabase: Database<Error = DatabaseError> + fmt::Debug {
     /// Returns the timer of the current transaction.
     fn watch(&self) -> &Watch;
-    /// Records reads of balances; `None` if they are not recorded.
+    /// Returns the tracker of balance reads, or `None` if they are not recorded.
     fn balances(&mut self) -> Option<&mut BalanceReads>;
 }
 
 type Context<'a, DB> = InstructionContext<'a, EthEvmContext<DB>, EthInterpreter>;
 
-/// An EVM with these instructions, and the `ecrecover` of [`signatures`].
+/// Creates an EVM with this module's instructions and the batched `ecrecover` precompile.
 pub(crate) fn new_evm<DB: BlockDatabase>(
     db: DB,
     env: EvmEnv,
 ) -> EthEvm<DB, NoOpInspector, PrecompilesMap> {
     let precompiles = signatures::precompiles(env.cfg_env.spec);
-    let mut evm = collision::new_evm(db, env).into_inner();
+    let mut evm = new_base_evm(db, env).into_inner();
     evm.precompiles = precompiles;
     let database = &mut evm.ctx.journaled_state.database;
-    let watched = database.watch().is_set();
-    let recorded = database.balances().is_some();
+    let has_timeout = database.watch().is_set();
+    let records_balances = database.balances().is_some();
     let table = evm.instruction.instruction_table_mut();
     chains::install(table);
     let mut put = |code: u8, instruction| table[usize::from(code)] = instruction;
     put(opcode::KECCAK256, Instruction::new(mappings::keccak::<DB>));
-    if watched {
+    if has_timeout {
         put(opcode::DELEGATECALL, Instruction::new(call::<{ opcode::DELEGATECALL }, DB>));
         put(opcode::STATICCALL, Instruction::new(call::<{ opcode::STATICCALL }, DB>));
     }
-    if watched || recorded {
+    if has_timeout || records_balances {
         put(opcode::CALL, Instruction::new(call::<{ opcode::CALL }, DB>));
         put(opcode::CALLCODE, Instruction::new(call::<{ opcode::CALLCODE }, DB>));
     }
-    if recorded {
+    if records_balances {
         put(opcode::BALANCE, Instruction::new(balance::<DB>));
         put(opcode::SELFBALANCE, Instruction::new(self_balance::<DB>));
         put(opcode::CREATE, Instruction::new(create::<false, DB>));
@@ -107,7 +109,7 @@ fn self_balance<DB: BlockDatabase>(mut context: Context<'_, DB>) -> InstructionE
     host::selfbalance(context)
 }
 
-/// CREATE and CREATE2. They read the creator's balance and nonce.
+/// The CREATE and CREATE2 instructions, which record a read of the creator's balance and nonce.
 fn create<const SALTED: bool, DB: BlockDatabase>(
     context: Context<'_, DB>,
 ) -> InstructionExecResult {

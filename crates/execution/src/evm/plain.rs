@@ -1,7 +1,7 @@
 //! The benchmark baseline: serial revm over its own in-memory database. It makes no system calls,
 //! pays no rewards and checks no header.
 
-use super::{coinbase::with_block_instructions, error::ExecutionError};
+use super::{block_instructions::with_block_instructions, error::ExecutionError};
 use alloy_consensus::Eip658Value;
 use alloy_evm::{EvmEnv, ToTxEnv, eth::EthEvmBuilder};
 use alloy_primitives::{Address, KECCAK256_EMPTY, U256};
@@ -14,7 +14,8 @@ use revm::{
     state::{AccountInfo, Bytecode, EvmState},
 };
 
-/// A whole state in revm's own database, with all codes analysed.
+/// A complete state in revm's in-memory database, with all bytecode analysed. Benchmarks run serial
+/// revm on it as their baseline.
 #[derive(Clone, Debug)]
 pub struct PlainState(CacheDB<EmptyDB>);
 
@@ -23,14 +24,14 @@ pub struct PlainState(CacheDB<EmptyDB>);
 pub struct PlainBlock {
     /// One receipt per transaction.
     pub receipts: Vec<Receipt>,
-    /// Touched accounts, sorted.
+    /// Addresses of the accounts that the block touched, sorted.
     pub accounts: Vec<Address>,
     /// Slots that were changed, sorted, with their new values.
     pub slots: Vec<(Address, U256, U256)>,
 }
 
 impl PlainState {
-    /// Copies a state.
+    /// Copies an in-memory state into revm's database.
     pub fn new(state: &MemoryState) -> Self {
         let mut database = CacheDB::new(EmptyDB::default());
         for (hash, code) in &state.codes {
@@ -64,7 +65,8 @@ impl PlainState {
         self.run_noting(env, transactions, |_| {})
     }
 
-    /// Like [`Self::run`], but also collects the changes that a trie and a store would need.
+    /// Runs the transactions like [`Self::run`], and also collects the changes that a trie and a
+    /// store would need.
     pub fn run_block(
         &mut self,
         env: &EvmEnv,
@@ -87,7 +89,10 @@ impl PlainState {
             let storage = self.0.cache.accounts.get(&address).map(|account| &account.storage);
             storage.and_then(|storage| storage.get(&slot)).copied().unwrap_or_default()
         };
-        let slots = slots.into_iter().map(|(a, slot)| (a, slot, value(a, slot))).collect();
+        let slots = slots
+            .into_iter()
+            .map(|(address, slot)| (address, slot, value(address, slot)))
+            .collect();
         Ok(PlainBlock { receipts, accounts, slots })
     }
 
@@ -95,7 +100,7 @@ impl PlainState {
         &mut self,
         env: &EvmEnv,
         transactions: &[Transaction],
-        mut note: impl FnMut(&EvmState),
+        mut state_hook: impl FnMut(&EvmState),
     ) -> Result<Vec<Receipt>, ExecutionError> {
         let mut evm =
             with_block_instructions(EthEvmBuilder::new(&mut self.0, env.clone()).build(), false)
@@ -106,7 +111,7 @@ impl PlainState {
             let ResultAndState { result, state } = evm
                 .transact(ToTxEnv::<TxEnv>::to_tx_env(tx.as_ref()))
                 .map_err(|error| failure(index, tx, error))?;
-            note(&state);
+            state_hook(&state);
             evm.commit(state);
             cumulative_gas_used += result.gas().tx_gas_used();
             receipts.push(Receipt {

@@ -1,5 +1,5 @@
 //! Precomputes values that transactions will probably need: the hashes of mapping entries, and the
-//! [`signatures`] in their calldata.
+//! signers of `ecrecover` inputs in their calldata.
 //!
 //! Solidity hashes 64 bytes to locate a mapping entry, which is a large part of a token transfer's
 //! time. Most entries can be predicted from the call: their keys are the sender and the addresses
@@ -30,7 +30,7 @@ const ENTRIES_MAX: usize = 4;
 const ARGUMENTS_MAX: u8 = 4;
 
 thread_local! {
-    static FUNCTIONS_HERE: RefCell<Box<[Function]>> =
+    static FUNCTION_PROFILES: RefCell<Box<[Function]>> =
         RefCell::new(vec![Function::default(); FUNCTIONS].into());
 }
 
@@ -49,14 +49,15 @@ struct Entry {
     mapping: u64,
 }
 
-/// Where the key of an entry comes from.
+/// The part of a transaction that supplies the key of a mapping entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum KeySource {
     Sender,
     Argument(u8),
 }
 
-/// Predictions for the transactions that a thread runs, in execution order.
+/// Predicts the mapping hashes and `ecrecover` inputs of the transactions that a thread runs, in
+/// execution order.
 #[derive(Debug)]
 pub(crate) struct Prefetch<'a> {
     transactions: Vec<&'a Transaction>,
@@ -64,7 +65,7 @@ pub(crate) struct Prefetch<'a> {
     groups: Box<[OnceCell<Vec<PredictedHash>>]>,
 }
 
-/// A hash that a transaction will probably ask for.
+/// The hash of a mapping entry that a transaction will probably compute.
 #[derive(Debug)]
 struct PredictedHash {
     index: usize,
@@ -80,7 +81,7 @@ impl<'a> Prefetch<'a> {
     }
 
     /// Puts the hashes for the transaction at `index` into this thread's cache. The first
-    /// transaction of a group also registers the group's [`signatures`].
+    /// transaction of a group also registers the group's `ecrecover` inputs.
     pub(crate) fn prepare(&self, index: usize) {
         if index.is_multiple_of(TOGETHER) {
             let rest = &self.transactions[index..];
@@ -90,8 +91,8 @@ impl<'a> Prefetch<'a> {
         cache_hashes(hashes.map(|predicted| (&predicted.key, predicted.hash)));
     }
 
-    /// Slots that the group of the transaction at `index` will probably read in the contracts that
-    /// it calls.
+    /// Returns the storage slots that the transactions in the group of `index` will probably read
+    /// in the contracts that they call.
     pub(crate) fn slots(&self, index: usize) -> impl Iterator<Item = (Address, U256)> {
         self.group(index).iter().filter_map(|predicted| {
             let contract = self.transactions[predicted.index].to()?;
@@ -103,11 +104,12 @@ impl<'a> Prefetch<'a> {
         self.groups[index / TOGETHER].get_or_init(|| self.predict(index - index % TOGETHER))
     }
 
-    /// Computes the hashes of the group that begins at `first`.
-    fn predict(&self, first: usize) -> Vec<PredictedHash> {
+    /// Computes the hashes of the group that begins at `first_index`.
+    fn predict(&self, first_index: usize) -> Vec<PredictedHash> {
         let mut predicted = Vec::with_capacity(2 * TOGETHER);
-        FUNCTIONS_HERE.with_borrow(|functions| {
-            for (index, tx) in self.transactions.iter().enumerate().skip(first).take(TOGETHER) {
+        FUNCTION_PROFILES.with_borrow(|functions| {
+            for (index, tx) in self.transactions.iter().enumerate().skip(first_index).take(TOGETHER)
+            {
                 let Some(function) = Function::called_by(tx) else { continue };
                 let known = &functions[function.position()];
                 if known.is(&function) {
@@ -125,22 +127,23 @@ impl<'a> Prefetch<'a> {
     }
 }
 
-/// Remembers the entries that a transaction hashed without a prediction.
+/// Records the mapping entries that a transaction hashed without a prediction, so that later calls
+/// of the same function can be predicted.
 pub(crate) fn learn(tx: &Transaction) {
     let mut function = None;
-    drain_misses(|key| {
-        let Some(entry) = Entry::find(key, tx) else { return };
+    drain_misses(|preimage| {
+        let Some(entry) = Entry::find(preimage, tx) else { return };
         if function.is_none() {
             function = Function::called_by(tx);
         }
         let Some(function) = &function else { return };
-        FUNCTIONS_HERE
+        FUNCTION_PROFILES
             .with_borrow_mut(|functions| functions[function.position()].learn(function, entry));
     });
 }
 
 impl Function {
-    /// The function that a transaction calls, without entries.
+    /// Returns the function that a transaction calls, with no mapping entries recorded.
     fn called_by(tx: &Transaction) -> Option<Self> {
         let contract = tx.to()?;
         let selector = *tx.input().first_chunk()?;
@@ -172,23 +175,25 @@ impl Function {
 }
 
 impl Entry {
-    /// Returns the entry that `key` addresses, if its mapping key is the sender or an argument.
-    /// Nested mappings, which have a hash in place of the slot number, are not recognised.
-    fn find(key: &EntryKey, tx: &Transaction) -> Option<Self> {
-        let (word, mapping) = key.split_at(32);
+    /// Returns the mapping entry that `preimage` addresses, if its mapping key is the sender or an
+    /// argument. Nested mappings, which have a hash in place of the slot number, are not
+    /// recognised.
+    fn find(preimage: &EntryKey, tx: &Transaction) -> Option<Self> {
+        let (word, mapping) = preimage.split_at(32);
         let (zeros, mapping) = mapping.split_last_chunk()?;
         let mapping = u64::from_be_bytes(*mapping);
         let arguments = (0..ARGUMENTS_MAX).map(KeySource::Argument);
         let mut sources = std::iter::once(KeySource::Sender).chain(arguments);
-        let key = sources.find(|source| source.word(tx).is_some_and(|found| found == word))?;
-        zeros.iter().all(|byte| *byte == 0).then_some(Self { key, mapping })
+        let key_source =
+            sources.find(|source| source.word(tx).is_some_and(|found| found == word))?;
+        zeros.iter().all(|byte| *byte == 0).then_some(Self { key: key_source, mapping })
     }
 
     fn key(&self, tx: &Transaction) -> Option<EntryKey> {
-        let mut key = [0; size_of::<EntryKey>()];
-        key[..32].copy_from_slice(&self.key.word(tx)?);
-        key[56..].copy_from_slice(&self.mapping.to_be_bytes());
-        Some(key)
+        let mut preimage = [0; size_of::<EntryKey>()];
+        preimage[..32].copy_from_slice(&self.key.word(tx)?);
+        preimage[56..].copy_from_slice(&self.mapping.to_be_bytes());
+        Some(preimage)
     }
 }
 

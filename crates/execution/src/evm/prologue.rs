@@ -25,16 +25,17 @@ use std::cell::RefCell;
 /// Size of a thread's prologue cache, a power of two.
 const FUNCTIONS: usize = 1024;
 
-/// Limits of a prologue: its instructions, and the values that it leaves on the stack.
+/// Maximum number of instructions in a cached prologue.
 const INSTRUCTIONS_MAX: usize = 1024;
+/// Maximum number of values that a cached prologue leaves on the stack.
 const STACK_MAX: usize = 64;
 
 thread_local! {
-    static FUNCTIONS_HERE: RefCell<Box<[Option<Function>]>> =
+    static PROLOGUE_CACHE: RefCell<Box<[Option<Function>]>> =
         RefCell::new(std::iter::repeat_with(|| None).take(FUNCTIONS).collect());
 }
 
-/// A function that was called with an input of one length.
+/// An entry of the prologue cache: a contract function that was called with one calldata length.
 #[derive(Debug)]
 struct Function {
     key: Key,
@@ -55,7 +56,7 @@ struct Key {
 /// The interpreter's state after a prologue.
 #[derive(Debug)]
 struct Prologue {
-    /// Positions in the input of arguments that must fit into an address.
+    /// Calldata offsets of the arguments that must be valid addresses for the prologue to apply.
     addresses: Vec<usize>,
     gas: u64,
     memory_gas: MemoryGas,
@@ -69,10 +70,10 @@ struct Prologue {
 /// Advances a call that is about to start past its prologue, if the prologue is cached.
 pub(crate) fn skip(interpreter: &mut Interpreter, host: &mut impl Host) {
     let Some(key) = Key::of(interpreter) else { return };
-    FUNCTIONS_HERE.with_borrow_mut(|functions| match &mut functions[key.position()] {
+    PROLOGUE_CACHE.with_borrow_mut(|functions| match &mut functions[key.position()] {
         Some(function) if function.key == key => match &mut function.prologue {
             Some(prologue) => prologue.apply(interpreter),
-            unknown => *unknown = Some(Box::new(Prologue::record(interpreter, host))),
+            unrecorded => *unrecorded = Some(Box::new(Prologue::record(interpreter, host))),
         },
         other => *other = Some(Function { key, prologue: None }),
     });
@@ -104,14 +105,14 @@ impl Prologue {
     fn record(interpreter: &mut Interpreter, host: &mut impl Host) -> Self {
         let prices = gas_table_spec(interpreter.runtime_flag.spec_id);
         let instructions = instruction_table();
-        let before = interpreter.gas;
+        let gas_before = interpreter.gas;
         let mut origins = Origins::default();
         for _ in 0..INSTRUCTIONS_MAX {
             if origins.stack.len() == STACK_MAX || origins.follow(interpreter).is_none() {
                 break;
             }
             if interpreter.step(&instructions, &prices, host).is_err() {
-                interpreter.gas = before;
+                interpreter.gas = gas_before;
                 interpreter.stack.clear();
                 interpreter.memory.resize(0);
                 interpreter.bytecode.absolute_jump(0);
@@ -122,7 +123,7 @@ impl Prologue {
         let stack = interpreter.stack.data().iter().copied();
         Self {
             addresses: origins.addresses,
-            gas: before.remaining() - interpreter.gas.remaining(),
+            gas: gas_before.remaining() - interpreter.gas.remaining(),
             memory_gas: *interpreter.gas.memory(),
             pc: interpreter.bytecode.pc(),
             stack: origins.stack.into_iter().zip(stack).collect(),
@@ -137,7 +138,7 @@ impl Prologue {
         let caller = input.caller_address;
         {
             let bytes = input.input.as_bytes_memory(memory);
-            let is_address = |at: &usize| word(&bytes, *at)[..12] == [0; 12];
+            let is_address = |offset: &usize| word(&bytes, *offset)[..12] == [0; 12];
             if !self.addresses.iter().all(is_address) || !gas.record_regular_cost(self.gas) {
                 return;
             }
@@ -148,9 +149,9 @@ impl Prologue {
         *gas.memory_mut() = self.memory_gas;
         memory.resize(self.memory.len());
         memory.set(0, &self.memory);
-        for (at, origin) in &self.words {
+        for (offset, origin) in &self.words {
             let value = origin.value(&input.input.as_bytes_memory(memory), caller);
-            memory.set(*at, &value.unwrap_or_default().to_be_bytes::<32>());
+            memory.set(*offset, &value.unwrap_or_default().to_be_bytes::<32>());
         }
         bytecode.absolute_jump(self.pc);
     }
@@ -162,14 +163,14 @@ impl Origin {
         match self {
             Self::Same => None,
             Self::Caller => Some(caller.into_word().into()),
-            Self::Argument(at) => Some(word(input, at).into()),
+            Self::Argument(offset) => Some(word(input, offset).into()),
         }
     }
 }
 
-/// The word that CALLDATALOAD returns: zeros after the end of the input.
-fn word(input: &[u8], at: usize) -> B256 {
-    let rest = input.get(at..).unwrap_or_default();
+/// Returns the calldata word at `offset` as CALLDATALOAD does, padded with zeros after the end.
+fn word(input: &[u8], offset: usize) -> B256 {
+    let rest = input.get(offset..).unwrap_or_default();
     rest.first_chunk().map_or_else(|| B256::right_padding_from(rest), B256::from)
 }
 

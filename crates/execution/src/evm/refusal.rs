@@ -6,14 +6,14 @@ use alloy_primitives::B256;
 use blockraft_primitives::Transaction;
 use revm::context_interface::result::{EVMError, InvalidTransaction};
 
-/// The reason why a transaction was not executed. A refused transaction changes nothing.
+/// The reason why a transaction was not executed. A rejected transaction changes nothing.
 #[derive(Clone, Debug)]
 pub(crate) enum Refusal {
-    /// Its gas limit is above the gas that the block has left.
+    /// The transaction's gas limit exceeds the block's remaining gas.
     Gas { available: u64 },
     /// The transaction is invalid.
     Invalid(InvalidTransaction),
-    /// The EVM failed for another reason.
+    /// The EVM returned an error that concerns neither the transaction's validity nor the database.
     Failed(String),
     /// The transaction exceeded its execution time limit.
     Overdue,

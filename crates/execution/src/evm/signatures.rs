@@ -26,14 +26,14 @@ use std::{
     sync::{LazyLock, OnceLock},
 };
 
-/// Bytes of the precompile's input.
+/// Length of an `ecrecover` input in bytes.
 const INPUT_LEN: usize = 128;
 
-/// The precompile's price in every fork.
+/// Gas cost of `ecrecover` in every hardfork.
 const GAS: u64 = 3_000;
 
-/// Maximum batch size. Larger batches gain little, and waste more work if the results are not
-/// requested.
+/// Maximum number of signatures that are recovered in one batch. Larger batches gain little, and
+/// waste more work if the results are not requested.
 const BATCH_LEN_MAX: usize = 16;
 
 /// The batch recoverer. Its seed is public, so a crafted signature can force the fallback from the
@@ -41,26 +41,26 @@ const BATCH_LEN_MAX: usize = 16;
 static RECOVERER: LazyLock<Recoverer> = LazyLock::new(|| Recoverer::new(B256::ZERO));
 
 thread_local! {
-    static EXPECTED: RefCell<Expected> = RefCell::default();
+    static PREDICTED_INPUTS: RefCell<Expected> = RefCell::default();
 }
 
 /// The `ecrecover` inputs found in the calldata of a thread's next transactions.
 #[derive(Debug, Default)]
 struct Expected {
-    /// Positions in `signed`.
+    /// The position of each input in `signed`.
     positions: FbMap<INPUT_LEN, usize>,
     signed: Vec<SignedHash>,
     /// The signers recovered so far, for a prefix of `signed`.
     signers: Vec<Option<Address>>,
 }
 
-/// revm's precompiles of a fork, with this `ecrecover`.
-pub(crate) fn precompiles(fork: SpecId) -> PrecompilesMap {
+/// Returns revm's precompiles of a hardfork, with `ecrecover` replaced by the batched one.
+pub(crate) fn precompiles(hardfork: SpecId) -> PrecompilesMap {
     static SETS: [OnceLock<Precompiles>; PrecompileSpecId::NEXT as usize + 1] =
         [const { OnceLock::new() }; _];
-    let fork = PrecompileSpecId::from_spec_id(fork);
-    PrecompilesMap::from_static(SETS[fork as usize].get_or_init(|| {
-        let mut set = Precompiles::new(fork).clone();
+    let hardfork = PrecompileSpecId::from_spec_id(hardfork);
+    PrecompilesMap::from_static(SETS[hardfork as usize].get_or_init(|| {
+        let mut set = Precompiles::new(hardfork).clone();
         let run =
             |input: &_, gas, reservoir| Ok(call_eth_precompile(recover, input, gas, reservoir));
         set.extend([Precompile::new(PrecompileId::EcRec, *ECRECOVER.address(), run)]);
@@ -71,7 +71,7 @@ pub(crate) fn precompiles(fork: SpecId) -> PrecompilesMap {
 /// Scans the transactions that this thread runs next for `ecrecover` inputs, and discards earlier
 /// ones.
 pub(crate) fn expect(transactions: &[&Transaction]) {
-    EXPECTED.with_borrow_mut(|expected| {
+    PREDICTED_INPUTS.with_borrow_mut(|expected| {
         if !expected.signed.is_empty() {
             *expected = Expected::default();
         }
@@ -81,8 +81,9 @@ pub(crate) fn expect(transactions: &[&Transaction]) {
 
 /// The `ecrecover` precompile, which uses a batched result if the input was predicted.
 fn recover(input: &[u8], gas_limit: u64) -> EthPrecompileResult {
-    let whole = input.first_chunk().filter(|_| gas_limit >= GAS);
-    let signer = whole.and_then(|input| EXPECTED.with_borrow_mut(|all| all.signer(input)));
+    let full_input = input.first_chunk().filter(|_| gas_limit >= GAS);
+    let signer =
+        full_input.and_then(|input| PREDICTED_INPUTS.with_borrow_mut(|all| all.signer(input)));
     let Some(signer) = signer else { return ec_recover_run(input, gas_limit) };
     let output = signer.map_or_else(Bytes::new, |signer| signer.into_word().into());
     Ok(EthPrecompileOutput::new(GAS, output))
@@ -110,16 +111,16 @@ impl Expected {
     /// Returns the signer of `input`, or `Some(None)` if the signature is invalid. Returns `None`
     /// if the input was not predicted or lies beyond the next batch.
     fn signer(&mut self, input: &[u8; INPUT_LEN]) -> Option<Option<Address>> {
-        let at = *self.positions.get(&FixedBytes(*input))?;
+        let position = *self.positions.get(&FixedBytes(*input))?;
         let next = self.signers.len()..self.signed.len().min(self.signers.len() + BATCH_LEN_MAX);
-        if next.contains(&at) {
+        if next.contains(&position) {
             self.signers.extend(RECOVERER.addresses(&self.signed[next]));
         }
-        self.signers.get(at).copied()
+        self.signers.get(position).copied()
     }
 }
 
-/// The signature in an input; `None` unless v is 27 or 28.
+/// Parses the hash and signature of an `ecrecover` input. Returns `None` unless v is 27 or 28.
 fn parse(input: &[u8; INPUT_LEN]) -> Option<SignedHash> {
     let [hash, [zeros @ .., v @ (27 | 28)], r, s] = input.as_chunks::<32>().0 else { return None };
     let [r, s] = [*r, *s].map(U256::from_be_bytes);
@@ -136,8 +137,8 @@ mod tests {
     use alloy_consensus::TxEip1559;
     use alloy_primitives::keccak256;
 
-    /// Half of these have a signer. Among them are high values of s, and numbers that are out of
-    /// range.
+    /// Returns a pseudo-random `ecrecover` input. Half of the inputs have a signer. Among them are
+    /// high values of s, and numbers that are out of range.
     fn input(number: u8) -> Vec<u8> {
         let random = |salt: u8| keccak256([number, salt]);
         let (r, s) = match number % 10 {
@@ -157,7 +158,7 @@ mod tests {
     }
 
     fn counts() -> (usize, usize) {
-        EXPECTED.with_borrow(|expected| (expected.signed.len(), expected.signers.len()))
+        PREDICTED_INPUTS.with_borrow(|expected| (expected.signed.len(), expected.signers.len()))
     }
 
     #[test]
@@ -180,7 +181,9 @@ mod tests {
             }
         }
         assert_eq!(counts(), (40, 40));
-        assert!(EXPECTED.with_borrow(|expected| expected.signers.iter().flatten().count()) > 10);
+        assert!(
+            PREDICTED_INPUTS.with_borrow(|expected| expected.signers.iter().flatten().count()) > 10
+        );
     }
 
     #[test]
@@ -195,9 +198,9 @@ mod tests {
 
     #[test]
     fn signatures_with_an_invalid_v_are_not_queued_for_batch_recovery() {
-        for (at, byte) in [(63, 0), (63, 29), (62, 1), (32, 1)] {
+        for (position, byte) in [(63, 0), (63, 29), (62, 1), (32, 1)] {
             let mut input = input(1);
-            input[at] = byte;
+            input[position] = byte;
             expect_call(input);
             assert_eq!(counts(), (0, 0));
         }

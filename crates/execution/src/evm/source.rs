@@ -12,7 +12,7 @@ use revm::state::Bytecode;
 pub(crate) trait StateSource {
     fn account(&self, address: Address) -> Result<(Option<Account>, bool), DatabaseError>;
     fn slot(&self, address: Address, slot: U256) -> Result<(U256, bool), DatabaseError>;
-    /// Whether an account without nonce and code has storage.
+    /// Returns whether an account without nonce and code has storage.
     fn has_storage(&self, address: Address) -> Result<bool, DatabaseError>;
     fn code(&self, code_hash: B256) -> Result<Bytecode, DatabaseError>;
     fn block_hash(&self, number: u64) -> Result<B256, DatabaseError>;

@@ -1,5 +1,5 @@
-//! The parts of a block before and after its transactions: system calls, irregular changes,
-//! requests, rewards, withdrawals.
+//! The pre- and post-execution steps of a block: system calls, irregular state changes, requests,
+//! rewards and withdrawals.
 
 use crate::rules::deposits;
 use alloy_consensus::Header;
@@ -35,20 +35,20 @@ use revm::{
     state::{Account as EvmAccount, Bytecode},
 };
 
-/// Execution gas of a system call (EIP-7002, EIP-7251, EIP-8282).
+/// Maximum execution gas of a system call (EIP-7002, EIP-7251, EIP-8282).
 const SYSTEM_CALL_GAS_MAX: u64 = 30_000_000;
 
-/// The rules of the part after a block's transactions that follow from its header.
+/// The rules of a block's post-execution steps (rewards and requests), derived from its header.
 #[derive(Clone, Copy, Debug)]
 pub struct PostBlockRules {
-    /// The block's [`ChainSpec::fixed_reward`].
+    /// The block reward in wei, if the chain has a [`ChainSpec::fixed_reward`].
     reward: Option<u128>,
     /// Whether the block has requests (EIP-7685).
     has_requests: bool,
 }
 
 impl PostBlockRules {
-    /// Returns the rules of the block with this header.
+    /// Returns the post-execution rules of the block with this header.
     pub fn of(spec: &ChainSpec, header: &Header) -> Self {
         let has_requests = spec.is_prague_active_at_timestamp(header.timestamp)
             && !spec.deviates(header, Deviation::NoSystemCalls);
@@ -56,9 +56,10 @@ impl PostBlockRules {
     }
 }
 
-/// Runs the part before the transactions: the balance changes of the DAO fork, the system contracts
-/// that an operator has scheduled for installation, and the calls of EIP-2935 and EIP-4788. Errors
-/// when the state cannot be read, or a header lacks what its fork has.
+/// Applies a block's pre-execution changes: the balance changes of the DAO hardfork, the system
+/// contracts that an operator has scheduled for installation, and the calls of EIP-2935 and
+/// EIP-4788. Errors when the state cannot be read, or a header lacks a field that its hardfork
+/// requires.
 pub fn before_transactions<E>(
     spec: &ChainSpec,
     evm: &mut E,
@@ -87,9 +88,9 @@ where
     SystemCaller::new(spec).apply_pre_execution_changes(header, evm)
 }
 
-/// Runs the part after the transactions: requests (EIP-6110, EIP-7002, EIP-7251, EIP-8282), then
-/// rewards and withdrawals. Errors when the state cannot be read, a deposit's log is malformed, or
-/// a request contract fails.
+/// Applies a block's post-execution changes: requests (EIP-6110, EIP-7002, EIP-7251, EIP-8282),
+/// then rewards and withdrawals. Errors when the state cannot be read, a deposit's log is
+/// malformed, or a request contract fails.
 pub fn after_transactions<E>(
     spec: &ChainSpec,
     evm: &mut E,
@@ -106,7 +107,7 @@ where
     Ok(requests)
 }
 
-/// The deposit requests, which follow from the receipts (EIP-6110).
+/// Returns a block's deposit requests, which are derived from its receipts (EIP-6110).
 pub(crate) fn deposit_requests(
     spec: &ChainSpec,
     rules: PostBlockRules,
@@ -119,7 +120,8 @@ pub(crate) fn deposit_requests(
     Ok(requests)
 }
 
-/// The part of [`after_transactions`] that does not need the receipts.
+/// Runs the post-execution steps that do not need the receipts: calls of request contracts, rewards
+/// and withdrawals.
 pub(crate) fn after_deposits<E>(
     spec: &ChainSpec,
     evm: &mut E,
@@ -168,8 +170,8 @@ where
     Ok(requests)
 }
 
-/// The contracts that a block at `timestamp` calls for requests. Without code at one of them the
-/// block is invalid.
+/// Returns the system contracts that a block at `timestamp` calls for execution requests
+/// (EIP-7685). The block is invalid if one of them has no code.
 pub fn request_contracts(spec: &ChainSpec, timestamp: u64) -> &'static [Address] {
     const ALL: [Address; 4] = [
         WITHDRAWAL_REQUEST_PREDEPLOY_ADDRESS,
@@ -186,8 +188,8 @@ pub fn request_contracts(spec: &ChainSpec, timestamp: u64) -> &'static [Address]
     }
 }
 
-/// Moves the balances of the DAO fork (EIP-779). All affected accounts exist afterwards, because
-/// empty accounts were not cleared before EIP-158.
+/// Moves the balances of the DAO hardfork (EIP-779). All affected accounts exist afterwards,
+/// because empty accounts were not cleared before EIP-158.
 fn move_dao_balances<D: Database + DatabaseCommit>(state: &mut D) -> Result<(), D::Error> {
     let mut refund: u128 = 0;
     for address in dao_fork::DAO_HARDFORK_ACCOUNTS {
@@ -229,20 +231,20 @@ fn install_contracts<D: Database + DatabaseCommit>(state: &mut D) -> Result<(), 
 
 /// Calls the request contract of EIP-7002, EIP-7251 or EIP-8282 and returns its requests, which are
 /// empty if there is no contract. The call must not fail. The gas limit is checked here because
-/// revm's includes room for a later fork's charges.
+/// revm's includes room for a later hardfork's charges.
 fn call_for_requests<E>(
     evm: &mut E,
     contract: Address,
-    failure: fn(String) -> BlockValidationError,
+    make_error: fn(String) -> BlockValidationError,
 ) -> Result<Bytes, BlockValidationError>
 where
     E: Evm<DB: Database + DatabaseCommit>,
 {
     let ResultAndState { result, state } = evm
         .transact_system_call(SYSTEM_ADDRESS, contract, Bytes::new())
-        .map_err(|error| failure(format!("execution failed: {error}")))?;
+        .map_err(|error| make_error(format!("execution failed: {error}")))?;
     if result.gas().block_regular_gas_used() > SYSTEM_CALL_GAS_MAX {
-        return Err(failure("execution halted: out of gas".to_owned()));
+        return Err(make_error("execution halted: out of gas".to_owned()));
     }
     match result {
         ExecutionResult::Success { output, .. } => {
@@ -250,10 +252,10 @@ where
             Ok(output.into_data())
         }
         ExecutionResult::Revert { output, .. } => {
-            Err(failure(format!("execution reverted: {output}")))
+            Err(make_error(format!("execution reverted: {output}")))
         }
         ExecutionResult::Halt { reason, .. } => {
-            Err(failure(format!("execution halted: {reason:?}")))
+            Err(make_error(format!("execution halted: {reason:?}")))
         }
     }
 }

@@ -1,4 +1,4 @@
-//! System calls on the state of a block.
+//! Runs a block's pre- and post-execution steps on a worker's or the committer's state.
 
 use super::{
     access_list::AccessListBuilder,
@@ -16,7 +16,7 @@ use revm::inspector::NoOpInspector;
 
 type SystemEvm<'a, S> = EthEvm<TxDatabase<'a, S>, NoOpInspector, PrecompilesMap>;
 
-/// Makes the calls before the transactions.
+/// Makes the system calls that precede a block's transactions.
 pub(crate) fn calls_before<S: StateSource>(
     input: &BlockInput<'_>,
     env: &EvmEnv,
@@ -28,8 +28,8 @@ pub(crate) fn calls_before<S: StateSource>(
     system_calls(state, env, access_list, |evm| before_transactions(input.spec, evm, input.header))
 }
 
-/// Makes the calls after the transactions, and returns their requests (EIP-7002, EIP-7251,
-/// EIP-8282).
+/// Makes the system calls that follow a block's transactions, and returns their requests (EIP-7002,
+/// EIP-7251, EIP-8282).
 pub(crate) fn calls_after<S: StateSource>(
     input: &BlockInput<'_>,
     env: &EvmEnv,
@@ -57,7 +57,7 @@ fn system_calls<'a, S: StateSource, T>(
     let database = evm.db_mut();
     *access_list = database.access_list.take();
     match database.failure.take() {
-        Some(failure) => Err(ExecutionError::State(failure)),
+        Some(error) => Err(ExecutionError::State(error)),
         None => result.map_err(ExecutionError::System),
     }
 }

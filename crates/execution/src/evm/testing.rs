@@ -1,4 +1,4 @@
-//! Helpers of unit tests.
+//! Helpers for the crate's unit tests.
 
 use alloy_consensus::{SignableTransaction, TxEip1559, TxEnvelope, transaction::Recovered};
 use alloy_primitives::{Address, Signature};

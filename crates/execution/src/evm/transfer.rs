@@ -1,7 +1,7 @@
-//! Plain transfers without the EVM.
+//! The fast path that executes value transfers without the EVM.
 //!
 //! A transaction that only moves ether to an account without code amounts to a few additions.
-//! [`TransferRules`] recognises such transactions and computes the amounts. All others, refused
+//! [`TransferRules`] recognises such transactions and computes the amounts. All others, rejected
 //! ones included, run in the EVM, so that no rule and no error is stated twice.
 
 use super::input::PARALLEL_FORKS;
@@ -16,11 +16,13 @@ use revm::{
     },
 };
 
-/// Gas of every plain transfer: 21,000 intrinsic, which is the floor of EIP-7623 as well. From
-/// Amsterdam on it is the gas of a transfer of ether to another account that exists.
+/// Gas used by every value transfer on the fast path: the intrinsic 21,000, which is also the
+/// EIP-7623 floor. From Amsterdam on it is the gas of a transfer of ether to another account that
+/// exists.
 pub(crate) const TRANSFER_GAS: u64 = 21_000;
 
-/// The rules of transfers in one block.
+/// The parameters of one block that decide whether a value transfer can bypass the EVM, and what it
+/// costs.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TransferRules {
     /// Whether the fast path is enabled, which it is only in [`PARALLEL_FORKS`].
@@ -39,10 +41,10 @@ pub(crate) struct TransferRules {
     fee_recipient: Address,
 }
 
-/// The amounts of a plain transfer.
+/// The value, fee and tip of a value transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Transfer {
-    /// Wei to the receiver.
+    /// Wei that the receiver gets.
     pub(crate) value: U256,
     /// Wei that the sender pays for gas.
     pub(crate) fee: U256,
@@ -50,7 +52,7 @@ pub(crate) struct Transfer {
     pub(crate) tip: U256,
 }
 
-/// The result of a plain transfer: the new accounts of the sender, the receiver and the fee
+/// The result of a value transfer: the new accounts of the sender, the receiver and the fee
 /// recipient, and the logs.
 pub(crate) struct TransferResult {
     pub(crate) accounts: [(Address, Option<Account>); 3],
@@ -58,7 +60,7 @@ pub(crate) struct TransferResult {
 }
 
 impl TransferRules {
-    /// The rules of one block.
+    /// Derives the value transfer rules from a block's EVM environment.
     pub(crate) fn new(cfg: &CfgEnv, block: &BlockEnv) -> Self {
         Self {
             enabled: PARALLEL_FORKS.contains(&cfg.spec),
@@ -72,7 +74,7 @@ impl TransferRules {
         }
     }
 
-    /// Receives the tips.
+    /// Returns the account that receives the block's tips.
     pub(crate) fn fee_recipient(&self) -> Address {
         self.fee_recipient
     }
@@ -82,7 +84,7 @@ impl TransferRules {
         self.is_amsterdam
     }
 
-    /// The logs of a transfer.
+    /// Returns the logs of a value transfer: one from Amsterdam on (EIP-7708), and none before.
     pub(crate) fn logs(&self, from: Address, to: Address, wei: U256) -> Vec<Log> {
         if !self.is_amsterdam {
             return Vec::new();
@@ -92,72 +94,79 @@ impl TransferRules {
         vec![Log::new_unchecked(ETH_TRANSFER_LOG_ADDRESS, topics, data)]
     }
 
-    /// Runs a plain transfer on the accounts that `read` returns. Returns `None` if the fast path
-    /// does not apply.
+    /// Runs a value transfer on the accounts that `read_account` returns. Returns `None` if the
+    /// fast path does not apply.
     pub(crate) fn run<E>(
         &self,
         tx: &Recovered<TxEnvelope>,
-        mut read: impl FnMut(Address) -> Result<Option<Account>, E>,
+        mut read_account: impl FnMut(Address) -> Result<Option<Account>, E>,
     ) -> Result<Option<TransferResult>, E> {
         let sender = tx.signer();
         let fee_recipient = self.fee_recipient;
-        let is_other = |receiver: &Address| *receiver != sender && *receiver != fee_recipient;
-        let receiver = self.receiver_of(tx).filter(is_other);
+        let is_distinct = |receiver: &Address| *receiver != sender && *receiver != fee_recipient;
+        let receiver = self.receiver_of(tx).filter(is_distinct);
         let Some(receiver) = receiver.filter(|_| sender != fee_recipient) else { return Ok(None) };
-        let Some(mut payer) = read(sender)? else { return Ok(None) };
-        let payee = read(receiver)?;
-        let tipped = read(fee_recipient)?;
+        let Some(mut payer) = read_account(sender)? else { return Ok(None) };
+        let payee = read_account(receiver)?;
+        let fee_recipient_account = read_account(fee_recipient)?;
         let Some(Transfer { value, fee, tip }) = self.resolve(tx, &payer) else { return Ok(None) };
         let has_code = payee.is_some_and(|account| account.has_code());
         let is_missing = payee.is_none_or(|account| account.is_empty());
         if has_code || self.is_amsterdam && is_missing {
             return Ok(None);
         }
-        let (Some(payee), Some(tipped)) = (add_balance(payee, value), add_balance(tipped, tip))
-        else {
+        let Some(payee) = add_balance(payee, value) else { return Ok(None) };
+        let Some(fee_recipient_account) = add_balance(fee_recipient_account, tip) else {
             return Ok(None);
         };
         payer.nonce += 1;
         payer.balance -= value + fee;
-        let accounts = [(sender, Some(payer)), (receiver, payee), (fee_recipient, tipped)];
+        let accounts =
+            [(sender, Some(payer)), (receiver, payee), (fee_recipient, fee_recipient_account)];
         Ok(Some(TransferResult { accounts, logs: self.logs(sender, receiver, value) }))
     }
 
-    /// Returns the receiver if the transaction's own fields qualify it as a plain transfer.
+    /// Returns the receiver if the transaction's own fields qualify it for the value transfer fast
+    /// path.
     pub(crate) fn receiver_of(&self, tx: &Recovered<TxEnvelope>) -> Option<Address> {
         if !tx.input().is_empty() {
             return None;
         }
-        let plain = match &**tx {
+        let has_eligible_type = match &**tx {
             TxEnvelope::Legacy(_) => true,
             TxEnvelope::Eip2930(tx) => self.has_access_lists && tx.tx().access_list.is_empty(),
             TxEnvelope::Eip1559(tx) => self.has_base_fee && tx.tx().access_list.is_empty(),
             TxEnvelope::Eip4844(_) | TxEnvelope::Eip7702(_) => false,
         };
-        let chain = match tx.chain_id() {
+        let has_valid_chain_id = match tx.chain_id() {
             Some(chain_id) => chain_id == self.chain_id,
             None => tx.is_legacy(),
         };
-        let gas = (TRANSFER_GAS..=self.tx_gas_limit_max).contains(&tx.gas_limit());
+        let has_valid_gas_limit = (TRANSFER_GAS..=self.tx_gas_limit_max).contains(&tx.gas_limit());
         let max_fee = tx.max_fee_per_gas();
-        let price = max_fee >= self.base_fee
+        let has_valid_fees = max_fee >= self.base_fee
             && tx.max_priority_fee_per_gas().is_none_or(|priority| priority <= max_fee);
-        let plain = self.enabled && plain && chain && gas && price;
+        let is_eligible = self.enabled
+            && has_eligible_type
+            && has_valid_chain_id
+            && has_valid_gas_limit
+            && has_valid_fees;
         let moves_ether = |to: &Address| !tx.value().is_zero() && *to != tx.signer();
-        let is_priced = |to: &Address| !self.is_amsterdam || moves_ether(to);
-        tx.to().filter(|to| plain && !is_reserved(to) && is_priced(to))
+        let has_fixed_gas = |to: &Address| !self.is_amsterdam || moves_ether(to);
+        tx.to().filter(|to| is_eligible && !is_reserved(to) && has_fixed_gas(to))
     }
 
-    /// Computes the amounts if the sender has no code, the right nonce and enough funds. The caller
-    /// checks that the receiver has no code and that no empty account is touched (EIP-161).
+    /// Computes the value, fee and tip if the sender has no code, the right nonce and enough funds.
+    /// The caller checks that the receiver has no code and that no empty account is touched
+    /// (EIP-161).
     pub(crate) fn resolve(&self, tx: &TxEnvelope, sender: &Account) -> Option<Transfer> {
         let value = tx.value();
-        let worst_fee = U256::from(tx.max_fee_per_gas()) * U256::from(tx.gas_limit());
-        let fits = sender.nonce == tx.nonce()
+        let fee_max = U256::from(tx.max_fee_per_gas()) * U256::from(tx.gas_limit());
+        let is_valid_sender = sender.nonce == tx.nonce()
             && sender.nonce < u64::MAX - 1
             && !sender.has_code()
-            && value.checked_add(worst_fee).is_some_and(|total| total <= sender.balance);
-        if !fits {
+            && value.checked_add(fee_max).is_some_and(|total| total <= sender.balance);
+        if !is_valid_sender {
             return None;
         }
         let price = tx.effective_gas_price(Some(self.base_fee as u64));

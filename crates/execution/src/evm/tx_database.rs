@@ -24,7 +24,8 @@ use revm::{
 };
 use std::fmt;
 
-/// A revm database over the state of a block. Only system calls commit to it.
+/// A revm database over a block's state that records the reads of the current transaction. Only
+/// system calls commit to it.
 pub(crate) struct TxDatabase<'a, S> {
     state: &'a S,
     /// The transaction's sender. It needs no storage collision check, because its nonce is at least
@@ -39,16 +40,16 @@ pub(crate) struct TxDatabase<'a, S> {
     pub(crate) watch: Watch,
     /// Records the accesses of system calls; `None` before Amsterdam.
     pub(crate) access_list: Option<AccessListBuilder>,
-    /// The first read that failed.
+    /// The error of the first failed state read.
     pub(crate) failure: Option<DatabaseError>,
     codes: B256Map<Bytecode>,
-    /// See [`guards_storage`].
+    /// Whether existing storage prevents contract creation (EIP-7610).
     guards_storage: bool,
 }
 
 impl<'a, S: StateSource> TxDatabase<'a, S> {
-    /// Creates the database for an EVM that runs `fork`.
-    pub(crate) fn new(state: &'a S, fork: SpecId, watch: Watch) -> Self {
+    /// Creates the database for an EVM that runs `hardfork`.
+    pub(crate) fn new(state: &'a S, hardfork: SpecId, timer: Watch) -> Self {
         Self {
             state,
             sender: None,
@@ -56,24 +57,24 @@ impl<'a, S: StateSource> TxDatabase<'a, S> {
             reads: Vec::new(),
             block_reads: Vec::new(),
             balances: BalanceReads::default(),
-            watch,
+            watch: timer,
             access_list: None,
             failure: None,
             codes: B256Map::default(),
-            guards_storage: guards_storage(fork),
+            guards_storage: guards_storage(hardfork),
         }
     }
 
-    /// Forgets the reads so far.
+    /// Discards the recorded reads.
     pub(crate) fn clear_reads(&mut self) {
         self.reads.clear();
         self.block_reads.clear();
     }
 
-    /// Reads an account.
+    /// Reads an account and records the read. For the sender it may return an assumed account.
     pub(crate) fn account(&mut self, address: Address) -> Result<Option<Account>, DatabaseError> {
-        let found = self.state.account(address);
-        let (account, is_from_parent) = self.note_failure(found)?;
+        let result = self.state.account(address);
+        let (account, is_from_parent) = self.note_failure(result)?;
         let requirement = self.requirement.as_ref().filter(|_| self.sender == Some(address));
         let assumed = requirement.and_then(|requirement| requirement.assume(account));
         let account = assumed.or(account);
@@ -82,23 +83,25 @@ impl<'a, S: StateSource> TxDatabase<'a, S> {
         Ok(account)
     }
 
-    /// Whether the account has no code and, if `must_exist`, is not empty. The read is recorded
-    /// only if the result is `true`.
+    /// Returns whether the account has no code and, if `must_exist`, is not empty. The read is
+    /// recorded only if the result is `true`.
     pub(crate) fn is_codeless(
         &mut self,
         address: Address,
         must_exist: bool,
     ) -> Result<bool, DatabaseError> {
-        let found = self.state.account(address);
-        let (account, is_from_parent) = self.note_failure(found)?;
+        let result = self.state.account(address);
+        let (account, is_from_parent) = self.note_failure(result)?;
         let exists = account.is_some_and(|account| !account.is_empty());
         if account.is_some_and(|account| account.has_code()) || must_exist && !exists {
             return Ok(false);
         }
         // The committer has to see an account that needs serial execution.
-        let is_given = is_from_parent && !account.is_some_and(needs_serial);
+        let includes_parent_account = is_from_parent && !account.is_some_and(needs_serial);
         let read = match account {
-            account if is_given => Read::Codeless(address, Some(account.unwrap_or_default())),
+            account if includes_parent_account => {
+                Read::Codeless(address, Some(account.unwrap_or_default()))
+            }
             Some(_) if must_exist => Read::Shape(address, KECCAK256_EMPTY, U256::ZERO),
             _ => Read::Codeless(address, None),
         };
@@ -142,8 +145,8 @@ impl<S: StateSource> Database for TxDatabase<'_, S> {
     fn basic(&mut self, address: Address) -> Result<Option<AccountInfo>, Self::Error> {
         let Some(account) = self.account(address)? else { return Ok(None) };
         let is_open = self.guards_storage && is_open(&account) && self.sender != Some(address);
-        let is_taken = is_open && self.has_storage(address)?;
-        Ok(Some(account_info(account, is_taken)))
+        let has_storage_only = is_open && self.has_storage(address)?;
+        Ok(Some(account_info(account, has_storage_only)))
     }
 
     fn code_by_hash(&mut self, code_hash: B256) -> Result<Bytecode, Self::Error> {
@@ -157,8 +160,8 @@ impl<S: StateSource> Database for TxDatabase<'_, S> {
     }
 
     fn storage(&mut self, address: Address, slot: U256) -> Result<U256, Self::Error> {
-        let found = self.state.slot(address, slot);
-        let (value, is_from_parent) = self.note_failure(found)?;
+        let result = self.state.slot(address, slot);
+        let (value, is_from_parent) = self.note_failure(result)?;
         self.record(Read::Slot(address, slot, value), is_from_parent);
         Ok(value)
     }
@@ -181,8 +184,8 @@ impl<S: StateSource> BlockDatabase for TxDatabase<'_, S> {
 
 impl<S: StateSource> DatabaseCommit for TxDatabase<'_, S> {
     fn commit(&mut self, mut changes: AddressMap<EvmAccount>) {
-        if let Some(list) = &mut self.access_list {
-            changes.iter().for_each(|(address, account)| list.add(*address, account));
+        if let Some(bal) = &mut self.access_list {
+            changes.iter().for_each(|(address, account)| bal.add(*address, account));
         }
         let mut writes = Writes::default();
         writes.add_evm(&mut changes);

@@ -62,29 +62,30 @@ pub(crate) struct Watch {
 
 impl Watch {
     /// Creates and starts the timer.
-    pub(crate) fn new(dog: Option<Watchdog>) -> Self {
-        let mut watch = Self { dog, started: 0 };
-        watch.restart();
-        watch
+    pub(crate) fn new(watchdog: Option<Watchdog>) -> Self {
+        let mut timer = Self { dog: watchdog, started: 0 };
+        timer.restart();
+        timer
     }
 
-    /// Whether there is a limit.
+    /// Returns whether transactions have a time limit.
     pub(crate) fn is_set(&self) -> bool {
         self.dog.is_some()
     }
 
     /// Restarts the timer for a new transaction.
     pub(crate) fn restart(&mut self) {
-        if let Some(dog) = &self.dog {
-            self.started = dog.ticks.load(Ordering::Relaxed);
+        if let Some(watchdog) = &self.dog {
+            self.started = watchdog.ticks.load(Ordering::Relaxed);
         }
     }
 
-    /// Whether the transaction's time is up.
+    /// Returns whether the current transaction has exceeded its time limit.
     #[inline]
     pub(crate) fn is_over(&self) -> bool {
-        self.dog.as_ref().is_some_and(|dog| {
-            dog.ticks.load(Ordering::Relaxed).wrapping_sub(self.started) > dog.tick_count_max
+        self.dog.as_ref().is_some_and(|watchdog| {
+            watchdog.ticks.load(Ordering::Relaxed).wrapping_sub(self.started)
+                > watchdog.tick_count_max
         })
     }
 }

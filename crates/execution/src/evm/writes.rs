@@ -6,13 +6,13 @@ use alloy_primitives::Address;
 use blockraft_primitives::{Account, AccountChange, AccountDiff, SlotChange};
 use revm::state::{Account as EvmAccount, EvmState};
 
-/// For accounts with up to this many loaded slots, room for all is allocated. For larger ones the
-/// changed slots are counted first.
+/// Maximum number of an account's loaded slots for which room is allocated without first counting
+/// the changed ones.
 const SLOTS_NOT_COUNTED: usize = 4;
 
 impl Writes {
     /// Adds the writes in revm's state after a transaction or a system call; a touched empty
-    /// account is deleted (EIP-161). Moves new codes out of `state`.
+    /// account is deleted (EIP-161). Moves new bytecode out of `state`.
     pub(crate) fn add_evm(&mut self, state: &mut EvmState) {
         let count = state.values().filter(|account| account.is_touched()).count();
         self.accounts.reserve_exact(count);
@@ -25,31 +25,32 @@ impl Writes {
         if !account.is_touched() {
             return;
         }
-        let created = account.is_created();
-        if account.is_selfdestructed() || (account.is_empty() && !created) {
+        let is_created = account.is_created();
+        if account.is_selfdestructed() || (account.is_empty() && !is_created) {
             let change = AccountChange::Deleted;
             let deleted = AccountDiff { address, change, storage_wiped: true, storage: Vec::new() };
             return self.accounts.push(deleted);
         }
-        let changed = created || account.is_changed();
+        let is_changed = is_created || account.is_changed();
         let slots = || account.storage.iter().filter(|(_, slot)| slot.is_changed());
         let mut storage = Vec::with_capacity(match account.storage.len() {
-            few @ 0..=SLOTS_NOT_COUNTED => few,
+            slot_count @ 0..=SLOTS_NOT_COUNTED => slot_count,
             _ => slots().count(),
         });
         storage.extend(
             slots().map(|(slot, value)| SlotChange { slot: *slot, value: value.present_value }),
         );
-        if !changed && storage.is_empty() {
+        if !is_changed && storage.is_empty() {
             return;
         }
         let info = &mut account.info;
         let code_hash = collision::code_hash(info);
-        let now = Account { nonce: info.nonce, balance: info.balance, code_hash };
-        if changed && let Some(code) = info.code.take_if(|code| !code.is_empty()) {
+        let present = Account { nonce: info.nonce, balance: info.balance, code_hash };
+        if is_changed && let Some(code) = info.code.take_if(|code| !code.is_empty()) {
             self.codes.push((code_hash, code));
         }
-        let change = if changed { AccountChange::Set(now) } else { AccountChange::Unchanged };
-        self.accounts.push(AccountDiff { address, change, storage_wiped: created, storage });
+        let change =
+            if is_changed { AccountChange::Set(present) } else { AccountChange::Unchanged };
+        self.accounts.push(AccountDiff { address, change, storage_wiped: is_created, storage });
     }
 }

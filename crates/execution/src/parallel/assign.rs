@@ -9,7 +9,7 @@ use blockraft_primitives::Transaction;
 use prefetch_index::prefetch_index;
 use std::{cmp::Reverse, collections::VecDeque};
 
-/// The most transactions that a worker takes at once.
+/// Maximum number of transactions that a worker takes at once.
 const BATCH_LEN_MAX: usize = 32;
 
 /// Sum of gas limits at which a batch is closed. A worker finishes its batch even if the block has
@@ -27,12 +27,12 @@ const ARGUMENTS_MAX: usize = 12;
 /// limit, a wrong hint would leave the other workers idle.
 const HINTED_QUEUE_MAX: usize = 16;
 
-/// Locations that a transaction changes, on average.
+/// Average number of state locations that a transaction changes.
 const LOCATIONS_PER_TX: usize = 2;
 
-/// Minimum gas limit of a [long](take_long) transaction, and the part of all gas limits that it
-/// must have.
+/// Minimum gas limit of a [long](take_long) transaction.
 const LONG_GAS_MIN: u64 = 1_000_000;
+/// A long transaction has at least `1 / LONG_PART` of the sum of all gas limits.
 const LONG_PART: u64 = 16;
 
 /// Removes from `indices` the transactions that may take a large part of the block's time, and
@@ -41,8 +41,8 @@ const LONG_PART: u64 = 16;
 /// stays in order.
 pub(crate) fn take_long(transactions: &[Transaction], indices: &mut Vec<usize>) -> Vec<usize> {
     let gas_limit = |index: &usize| transactions[*index].gas_limit();
-    let all = indices.iter().map(gas_limit).fold(0, u64::saturating_add);
-    let gas_min = LONG_GAS_MIN.max(all / LONG_PART);
+    let total_gas = indices.iter().map(gas_limit).fold(0, u64::saturating_add);
+    let gas_min = LONG_GAS_MIN.max(total_gas / LONG_PART);
     let is_independent = |index: &usize| {
         let sender = transactions[*index].signer();
         let to = transactions[*index].to();
@@ -69,9 +69,9 @@ pub(crate) struct Assigner<'a> {
     transactions: &'a [Transaction],
     /// Indices of the transactions to assign, ascending.
     indices: Vec<usize>,
-    /// Position in `indices` of the next one.
+    /// Position in `indices` of the next transaction to assign.
     next: usize,
-    /// The worker that changes a location.
+    /// The worker whose transactions change a state location, by the location's hash.
     owners: HashMap<u32, u16>,
     /// The worker that last got a token pair, a contract called without address arguments, or a
     /// sender.
@@ -79,7 +79,7 @@ pub(crate) struct Assigner<'a> {
     /// Assigned transactions that the worker has not taken, each with whether it is tied to that
     /// worker by a location.
     queues: Vec<VecDeque<(usize, bool)>>,
-    /// See [`Self::add_hot_contracts`].
+    /// Contracts whose calls mostly conflict with each other, and are left to the committer.
     hot_contracts: AddressSet,
     planned_workers: &'a [Option<usize>],
 }
@@ -120,17 +120,22 @@ impl<'a> Assigner<'a> {
     }
 
     /// Appends the worker's next transactions to `batch`, which stays empty if none remain. Calls
-    /// to hot contracts go to `hot`, for the committer to run.
-    pub(crate) fn take(&mut self, worker: usize, batch: &mut Vec<usize>, hot: &mut Vec<usize>) {
+    /// to hot contracts go to `hot_calls`, for the committer to run.
+    pub(crate) fn take(
+        &mut self,
+        worker: usize,
+        batch: &mut Vec<usize>,
+        hot_calls: &mut Vec<usize>,
+    ) {
         // Use small batches at the start, when conflicts are still unknown, and at the end, when
         // other workers would be idle.
-        let from_an_end = self.next.min(self.indices.len() - self.next);
-        let len = (from_an_end / 8).clamp(1, BATCH_LEN_MAX);
+        let distance_to_edge = self.next.min(self.indices.len() - self.next);
+        let len = (distance_to_edge / 8).clamp(1, BATCH_LEN_MAX);
         let mut gas = 0_u64;
         while batch.len() < len && gas < BATCH_GAS {
             if let Some((index, _)) = self.queues[worker].pop_front() {
                 if self.is_hot(index) {
-                    hot.push(index)
+                    hot_calls.push(index)
                 } else {
                     gas = gas.saturating_add(self.transactions[index].gas_limit());
                     batch.push(index)
@@ -144,7 +149,7 @@ impl<'a> Assigner<'a> {
                 break;
             };
             if self.is_hot(index) {
-                hot.push(index);
+                hot_calls.push(index);
                 self.next += 1;
                 continue;
             }
@@ -189,16 +194,18 @@ impl<'a> Assigner<'a> {
         let locations = locations.into_iter().flatten();
         let without_accounts = contract.filter(|_| accounts.iter().all(Option::is_none));
         // Swaps pass the two tokens as adjacent arguments, and store both reserves in one slot.
-        let exchanges = accounts.windows(2).filter_map(|pair| Some(pair[0]? ^ pair[1]?));
+        let token_pairs = accounts.windows(2).filter_map(|pair| Some(pair[0]? ^ pair[1]?));
         let hints = without_accounts
             .into_iter()
-            .chain(exchanges)
+            .chain(token_pairs)
             .chain(creator.or_else(|| contract.map(|_| sender)));
-        let is_free = |owner: &&u16| self.queues[usize::from(**owner)].len() < HINTED_QUEUE_MAX;
-        let known = locations.clone().find_map(|location| self.owners.get(&location));
-        let hinted = || hints.clone().find_map(|hint| self.hints.get(&hint)).filter(is_free);
-        let owner = known.or_else(hinted).copied().unwrap_or(worker as u16);
-        let is_tied = known.is_some();
+        let has_short_queue =
+            |owner: &&u16| self.queues[usize::from(**owner)].len() < HINTED_QUEUE_MAX;
+        let location_owner = locations.clone().find_map(|location| self.owners.get(&location));
+        let hinted =
+            || hints.clone().find_map(|hint| self.hints.get(&hint)).filter(has_short_queue);
+        let owner = location_owner.or_else(hinted).copied().unwrap_or(worker as u16);
+        let is_tied = location_owner.is_some();
         for location in locations {
             self.owners.entry(location).or_insert(owner);
         }
@@ -214,7 +221,7 @@ fn short_id(account: Address) -> u32 {
     u32::from_le_bytes([a, b, c, d]).rotate_left(5) ^ u32::from_le_bytes([e, f, g, h])
 }
 
-/// Returns the short id of each call argument that looks like an address.
+/// Returns the 32-bit hash of each call argument that looks like an address.
 fn account_arguments(tx: &Transaction) -> [Option<u32>; ARGUMENTS_MAX] {
     let mut accounts = [None; ARGUMENTS_MAX];
     let arguments = tx.input().get(4..).unwrap_or_default().chunks_exact(32);

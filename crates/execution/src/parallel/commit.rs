@@ -49,26 +49,27 @@ const UNCHECKED_MAX: usize = 64;
 /// Maximum number of outcomes that one search for stale transactions visits.
 const LOOKAHEAD_LEN_MAX: usize = 256;
 
-/// The committer of one block.
+/// Validates the speculative outcomes of one block's transactions, and commits them in block order.
 pub(crate) struct Committer<'a> {
     pub(crate) transactions: &'a [Transaction],
     pub(super) env: &'a EvmEnv,
     pub(super) watchdog: Option<Watchdog>,
     pub(crate) progress: Progress,
-    /// `None` before Amsterdam.
+    /// The block access list being built; `None` before Amsterdam.
     pub(crate) access_list: Option<AccessListBuilder>,
-    /// Outcomes by transaction index.
+    /// Uncommitted speculative outcomes, by transaction index.
     outcomes: Vec<Option<Outcome>>,
     attempts: Vec<Attempt>,
     /// Ascending indices of the transactions whose remote outcomes were valid.
     pub(crate) remote_kept: Vec<usize>,
-    /// Transactions that ran again because their outcome was stale.
+    /// Number of transactions that ran again because their outcome was stale.
     pub(crate) executed_again: usize,
-    /// Transactions that a worker ran again, and whose new outcome was committed.
+    /// Number of transactions that a worker ran again, and whose new outcome was committed.
     pub(crate) retried_by_workers: usize,
-    /// See [`ExecutionOptions::planned_threads`](crate::ExecutionOptions::planned_threads).
+    /// The thread that should run each transaction, if one was planned.
     pub(crate) planned_threads: &'a [Option<usize>],
-    /// See [`BlockResult::writes`](crate::BlockResult::writes); `None` unless they are recorded.
+    /// The locations that the successful transactions wrote, each with the transaction's index;
+    /// `None` unless they are recorded.
     pub(crate) writes: Option<Vec<(usize, Address, Option<U256>)>>,
     round: Round,
     /// The index before which no further search for stale transactions starts.
@@ -78,30 +79,31 @@ pub(crate) struct Committer<'a> {
     hot_contracts: Vec<Address>,
 }
 
-/// Statistics since the present workers started.
+/// Statistics of the current round of workers, counted since they started.
 #[derive(Debug, Default)]
 struct Round {
-    /// The first transaction that was not committed then.
+    /// Index of the first transaction that was uncommitted when the round started.
     start: usize,
-    /// Stale transactions that the committer ran.
+    /// Number of stale transactions that the committer ran again.
     stale: usize,
     /// The number of stale transactions by called contract.
     stale_calls: AddressMap<usize>,
-    /// Transactions that workers have returned.
+    /// Number of transactions that workers have returned to the committer.
     added: usize,
     /// Number of uncommitted outcomes at the last check of the speculation.
     checked: usize,
 }
 
-/// Where a transaction has run so far.
+/// Whether and where a transaction has been executed speculatively.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Attempt {
     None,
     Local,
     Remote,
-    /// Its outcome is predicted to be stale, and a [`Task`] will replace it.
+    /// The transaction's outcome is predicted to be stale, and a [`Task`] will replace it.
     Queued,
-    /// It has been part of a task. If it is still stale, the committer runs it.
+    /// A worker has run the transaction again in a task. If it is still stale, the committer runs
+    /// it.
     Retried,
 }
 
@@ -128,11 +130,11 @@ impl<'a> Committer<'a> {
         let count = transactions.len();
         let remote_count = remote_outcomes.len();
         let mut outcomes: Vec<Option<Outcome>> = repeat_with(|| None).take(count).collect();
-        let mut attempts = vec![Attempt::None; count];
+        let mut statuses = vec![Attempt::None; count];
         for (index, outcome) in remote_outcomes {
             if let Some(entry @ None) = outcomes.get_mut(index) {
                 *entry = Some(outcome);
-                attempts[index] = Attempt::Remote;
+                statuses[index] = Attempt::Remote;
             }
         }
         Self {
@@ -142,7 +144,7 @@ impl<'a> Committer<'a> {
             progress: Progress::new(BlockGas::new(env), count, selection),
             access_list,
             outcomes,
-            attempts,
+            attempts: statuses,
             remote_kept: Vec::with_capacity(remote_count),
             executed_again: 0,
             retried_by_workers: 0,
@@ -155,7 +157,7 @@ impl<'a> Committer<'a> {
         }
     }
 
-    /// Takes outcomes of this node's workers; a refused transaction has none.
+    /// Adds outcomes from local workers. A rejected transaction has none.
     pub(crate) fn add(&mut self, outcomes: Vec<(usize, Option<Outcome>)>) {
         for (index, outcome) in outcomes {
             self.outcomes[index] = outcome;
@@ -169,7 +171,7 @@ impl<'a> Committer<'a> {
         }
     }
 
-    /// Leaves the transactions of a task that no worker will run to the committer.
+    /// Cancels a task that no worker will run, so that the committer runs its transactions.
     pub(super) fn cancel(&mut self, task: &Task) {
         for (index, _) in &task.steps {
             if self.attempts[*index] == Attempt::Queued {
@@ -178,13 +180,13 @@ impl<'a> Committer<'a> {
         }
     }
 
-    /// Indices of the transactions that have not run, ascending.
+    /// Returns the indices of the transactions that have not been executed, ascending.
     pub(crate) fn missing(&self) -> Vec<usize> {
         let is_missing = |index: &usize| self.attempts[*index] == Attempt::None;
         (self.progress.index..self.transactions.len()).filter(is_missing).collect()
     }
 
-    /// Whether no transaction is left.
+    /// Returns whether all transactions have been processed, or the block has failed.
     pub(crate) fn is_finished(&self) -> bool {
         self.progress.failure.is_some() || self.progress.index == self.transactions.len()
     }
@@ -194,8 +196,8 @@ impl<'a> Committer<'a> {
         self.round = Round { start: self.progress.index, ..Round::default() };
     }
 
-    /// Contracts that turned out to be hot since the last call: most of their calls since the
-    /// workers started were stale.
+    /// Takes the contracts that have become hot since the last call. A contract is hot if most of
+    /// its calls since the workers started were stale.
     pub(super) fn take_hot_contracts(&mut self) -> Vec<Address> {
         take(&mut self.hot_contracts)
     }
@@ -207,8 +209,8 @@ impl<'a> Committer<'a> {
     /// Workers with valid outcomes continue: a fixed bound would leave them idle during every long
     /// transaction.
     pub(super) fn limit_speculation(&mut self, state: &CommitState<'_>) {
-        let first = self.progress.index;
-        let pending = self.round.added.saturating_sub(first - self.round.start);
+        let first_index = self.progress.index;
+        let pending = self.round.added.saturating_sub(first_index - self.round.start);
         if pending < UNCHECKED_MAX.max(2 * self.round.checked) {
             return;
         }
@@ -216,7 +218,7 @@ impl<'a> Committer<'a> {
         let mut lookahead = Lookahead::new(state, self.env.block_env.beneficiary, pending);
         let mut visited = 0;
         let mut stale = Vec::new();
-        for (index, outcome) in self.outcomes.iter().enumerate().skip(first) {
+        for (index, outcome) in self.outcomes.iter().enumerate().skip(first_index) {
             let Some(outcome) = outcome else { continue };
             visited += 1;
             if lookahead.visit(index, outcome, false) {
@@ -228,24 +230,29 @@ impl<'a> Committer<'a> {
         }
     }
 
-    /// Searches the outcomes from the next one, which is stale, to the first that is not there yet.
-    /// Returns tasks for the stale ones, or none if they cannot run in parallel.
+    /// Returns tasks that run stale transactions again, or none if they cannot run in parallel. The
+    /// search starts at the next outcome, which is stale, and ends at the first one that is not
+    /// available yet.
     fn find_tasks(&mut self, state: &CommitState<'_>) -> Vec<Task> {
-        let first = self.progress.index;
+        let first_index = self.progress.index;
         let is_call = |outcome: &Outcome| outcome.result.gas_used.paid > TRANSFER_GAS;
-        if first < self.lookahead_from || !self.outcomes[first].as_ref().is_some_and(is_call) {
+        if first_index < self.lookahead_from
+            || !self.outcomes[first_index].as_ref().is_some_and(is_call)
+        {
             return Vec::new();
         }
-        let attempts = self.attempts[first..].iter().take(LOOKAHEAD_LEN_MAX);
-        let len = attempts.take_while(|it| !matches!(it, Attempt::None | Attempt::Queued)).count();
+        let statuses = self.attempts[first_index..].iter().take(LOOKAHEAD_LEN_MAX);
+        let len = statuses
+            .take_while(|status| !matches!(status, Attempt::None | Attempt::Queued))
+            .count();
         let mut lookahead = Lookahead::new(state, self.env.block_env.beneficiary, len);
-        for index in first..first + len {
+        for index in first_index..first_index + len {
             if let Some(outcome) = &self.outcomes[index] {
                 lookahead.visit(index, outcome, self.attempts[index] != Attempt::Retried);
             }
         }
         let tasks = lookahead.into_tasks();
-        self.lookahead_from = first + len;
+        self.lookahead_from = first_index + len;
         if tasks.len() < 2 {
             self.lookahead_from += self.lookahead_backoff;
             self.lookahead_backoff = 2 * self.lookahead_backoff + len;
@@ -269,26 +276,26 @@ impl<'a> Committer<'a> {
         *stale += 1;
         // Check only at powers of two, because each scan is longer than the last.
         if *stale >= HOT_STALE_MIN && stale.is_power_of_two() {
-            let so_far = self.transactions[start..=index].iter();
-            let calls = so_far.filter(|tx| tx.to() == Some(contract)).count();
+            let round_txs = self.transactions[start..=index].iter();
+            let calls = round_txs.filter(|tx| tx.to() == Some(contract)).count();
             if 2 * *stale > calls {
                 self.hot_contracts.push(contract);
             }
         }
     }
 
-    /// Whether most transactions since the workers started depend on one another, so that parallel
-    /// execution is of no use.
+    /// Returns whether most transactions since the workers started depend on one another, so that
+    /// parallel execution is of no use.
     pub(super) fn is_chain(&self) -> bool {
         let Round { start, stale, .. } = self.round;
         stale >= CHAIN_STALE_MIN && 2 * stale > self.progress.index - start
     }
 
-    /// Commits up to the end of the block, or as far as `missing` says. With
+    /// Commits transactions up to the end of the block, or as far as `policy` allows. With
     /// [`MissingOutcome::Wait`] it may stop earlier and return tasks, each of which the caller must
     /// run or [cancel](Self::cancel).
-    pub(crate) fn commit(&mut self, state: &CommitState<'_>, missing: MissingOutcome) -> Vec<Task> {
-        let mut rerun = None;
+    pub(crate) fn commit(&mut self, state: &CommitState<'_>, policy: MissingOutcome) -> Vec<Task> {
+        let mut committed_executor = None;
         loop {
             if let Err(error) = self.commit_valid(state) {
                 self.progress.failure = Some(ExecutionError::State(error));
@@ -297,16 +304,16 @@ impl<'a> Committer<'a> {
                 return Vec::new();
             }
             let index = self.progress.index;
-            let is_end = match missing {
+            let should_stop = match policy {
                 MissingOutcome::Wait => {
                     matches!(self.attempts[index], Attempt::None | Attempt::Queued)
                 }
                 MissingOutcome::RunBelow(end) => index >= end,
             };
-            if is_end {
+            if should_stop {
                 return Vec::new();
             }
-            if missing == MissingOutcome::Wait {
+            if policy == MissingOutcome::Wait {
                 let tasks = self.find_tasks(state);
                 if !tasks.is_empty() {
                     return tasks;
@@ -315,9 +322,10 @@ impl<'a> Committer<'a> {
             if self.outcomes[index].take().is_some() {
                 self.note_stale();
             }
-            let rerun = rerun.get_or_insert_with(|| Rerun::new(state, self));
-            if let Err(refusal) = self.run(rerun) {
-                self.progress.refuse(&self.transactions[index], refusal);
+            let committed_executor =
+                committed_executor.get_or_insert_with(|| Rerun::new(state, self));
+            if let Err(rejection) = self.run(committed_executor) {
+                self.progress.refuse(&self.transactions[index], rejection);
             }
         }
     }
@@ -325,13 +333,13 @@ impl<'a> Committer<'a> {
     /// Commits outcomes up to the first that is stale or missing.
     fn commit_valid(&mut self, state: &CommitState<'_>) -> Result<(), DatabaseError> {
         let Self { transactions, progress, outcomes, .. } = self;
-        // The transactions of a given block are not read here: each is in its own allocation, and
-        // the outcome has its gas reservation.
-        let is_given = progress.selection.is_none();
+        // The transactions of an existing block are not read here: each is in its own allocation,
+        // and the outcome has its gas reservation.
+        let is_existing_block = progress.selection.is_none();
         for (index, tx) in transactions.iter().enumerate().skip(progress.index) {
             if let Some(Some(later)) = outcomes.get(index + PREFETCHED) {
                 later.rwset.prefetch();
-                if !is_given {
+                if !is_existing_block {
                     prefetch_index(slice::from_ref(&**transactions[index + PREFETCHED]), 0);
                 }
             }
@@ -343,8 +351,11 @@ impl<'a> Committer<'a> {
                 continue;
             }
             let Some(outcome) = &outcomes[index] else { return Ok(()) };
-            let GasReservation { gas_limit, blob_gas } =
-                if is_given { outcome.rwset.reservation() } else { GasReservation::of(tx) };
+            let GasReservation { gas_limit, blob_gas } = if is_existing_block {
+                outcome.rwset.reservation()
+            } else {
+                GasReservation::of(tx)
+            };
             let fits = progress.gas.admits(gas_limit, &outcome.result.gas_used);
             if !fits || !state.commit(&outcome.rwset)? {
                 return Ok(());
@@ -361,25 +372,25 @@ impl<'a> Committer<'a> {
                 Attempt::Retried => self.retried_by_workers += 1,
                 _ => {}
             }
-            if let Some(list) = &mut self.access_list {
-                list_accesses(list, progress.tx_count, &rwset, self.env, state)?;
+            if let Some(bal) = &mut self.access_list {
+                list_accesses(bal, progress.tx_count, &rwset, self.env, state)?;
             }
         }
         Ok(())
     }
 
     /// Runs the next transaction on the committed state and commits it.
-    fn run(&mut self, rerun: &mut Rerun<'_>) -> Result<(), Refusal> {
+    fn run(&mut self, committed_executor: &mut Rerun<'_>) -> Result<(), Refusal> {
         let tx = &self.transactions[self.progress.index];
-        let room = self.progress.gas.check_room(tx.gas_limit());
-        room.map_err(|available| Refusal::Gas { available })?;
-        rerun.executor.run(tx, &mut rerun.output)?;
-        self.commit_run(rerun).map_err(Refusal::State)
+        let gas_check = self.progress.gas.check_room(tx.gas_limit());
+        gas_check.map_err(|available| Refusal::Gas { available })?;
+        committed_executor.executor.run(tx, &mut committed_executor.output)?;
+        self.commit_run(committed_executor).map_err(Refusal::State)
     }
 
     /// Commits a transaction that ran on the committed state.
-    fn commit_run(&mut self, rerun: &mut Rerun<'_>) -> Result<(), DatabaseError> {
-        let Rerun { executor, output, packer } = rerun;
+    fn commit_run(&mut self, committed_executor: &mut Rerun<'_>) -> Result<(), DatabaseError> {
+        let Rerun { executor, output, packer } = committed_executor;
         let state = executor.state();
         let blob_gas = output.reservation.blob_gas;
         state.apply(&output.writes)?;
@@ -394,8 +405,8 @@ impl<'a> Committer<'a> {
             record_writes(writes, self.progress.index, &outcome);
         }
         self.progress.include(tx, blob_gas, outcome.result);
-        let Some(list) = &mut self.access_list else { return Ok(()) };
-        list_accesses(list, self.progress.tx_count, &outcome.rwset, self.env, state)
+        let Some(bal) = &mut self.access_list else { return Ok(()) };
+        list_accesses(bal, self.progress.tx_count, &outcome.rwset, self.env, state)
     }
 }
 
@@ -412,14 +423,14 @@ fn record_writes(
 
 /// Adds the accounts and slots of a committed transaction to the block access list.
 fn list_accesses(
-    list: &mut AccessListBuilder,
+    bal: &mut AccessListBuilder,
     step: usize,
     rwset: &ReadWriteSet,
     env: &EvmEnv,
     state: &CommitState<'_>,
 ) -> Result<(), DatabaseError> {
-    list.begin_step(step as u64);
-    list.add_committed(rwset, env.block_env.beneficiary, state.parent(), state)
+    bal.begin_step(step as u64);
+    bal.add_committed(rwset, env.block_env.beneficiary, state.parent(), state)
 }
 
 /// Runs transactions on the committed state.

@@ -1,7 +1,7 @@
 //! Predicts which uncommitted outcomes are stale, so that workers can run them again before the
 //! committer reaches them.
 //!
-//! The pending outcomes are replayed in block order over the committed state. A stale transaction
+//! The pending outcomes are applied in block order over the committed state. A stale transaction
 //! gets the predicted values of the locations that it read, and joins the [`Task`] of the stale
 //! transaction that it depends on. A wrong prediction costs time, never correctness, because the
 //! new outcome is validated like any other.
@@ -44,7 +44,7 @@ impl Task {
     }
 }
 
-/// The predicted value of a location.
+/// The predicted value of an account or a storage slot.
 #[derive(Clone, Copy, Debug)]
 struct Predicted<T> {
     value: T,
@@ -53,7 +53,8 @@ struct Predicted<T> {
     task: Option<usize>,
 }
 
-/// The committed state with the writes of the pending outcomes visited so far.
+/// Predicts which pending outcomes are stale. It overlays the committed state with the writes of
+/// the outcomes visited so far.
 pub(super) struct Lookahead<'a, 's> {
     state: &'a CommitState<'s>,
     /// The fee recipient's account is not predicted, because it depends on the gas of every earlier
@@ -119,33 +120,33 @@ impl<'a, 's> Lookahead<'a, 's> {
     /// cannot help.
     fn task_if_stale(&self, rwset: &ReadWriteSet) -> Option<usize> {
         let mut is_stale = false;
-        let mut by_slot = None;
-        let mut by_account = None;
+        let mut slot_task = None;
+        let mut account_task = None;
         let mut address = Address::ZERO;
         for record in rwset.records() {
             match record {
                 Record::Account(account) => {
                     address = *account.address();
                     let Some(Read::Account(_, read)) = account.read() else { continue };
-                    if let Some(now) = self.account(&address) {
-                        is_stale |= now.value != read;
-                        by_account = by_account.or(now.task);
+                    if let Some(predicted) = self.account(&address) {
+                        is_stale |= predicted.value != read;
+                        account_task = account_task.or(predicted.task);
                     } else {
                         is_stale |= account.is_block_read() && address != self.fee_recipient;
                     }
                 }
                 Record::Slot(slot) => match self.slot(address, slot.slot()) {
                     Some(Predicted { task: Some(task), .. }) => {
-                        let is_only = by_slot.is_none_or(|other| other == task);
-                        by_slot = Some(if is_only { task } else { COMMITTER });
+                        let is_single_task = slot_task.is_none_or(|other| other == task);
+                        slot_task = Some(if is_single_task { task } else { COMMITTER });
                     }
-                    Some(now) => is_stale |= now.value != slot.old_value(),
+                    Some(predicted) => is_stale |= predicted.value != slot.old_value(),
                     // A creation records zeros that it has not read from the parent state.
                     None => is_stale |= slot.is_block_read() && !slot.old_value().is_zero(),
                 },
             }
         }
-        by_slot.or_else(|| is_stale.then(|| by_account.unwrap_or(self.tasks.len())))
+        slot_task.or_else(|| is_stale.then(|| account_task.unwrap_or(self.tasks.len())))
     }
 
     /// Returns the predicted values of the locations that a transaction read, except those that its
@@ -155,19 +156,20 @@ impl<'a, 's> Lookahead<'a, 's> {
         let mut records = rwset.records();
         while let Some(account) = records.account() {
             let address = *account.address();
-            let now = self.account(&address).filter(|now| now.task != Some(task));
-            let change = match now.map(|now| now.value) {
+            let predicted = self.account(&address).filter(|predicted| predicted.task != Some(task));
+            let change = match predicted.map(|predicted| predicted.value) {
                 Some(None) => AccountChange::Deleted,
-                Some(Some(now)) if self.add_code(address, now, &mut inputs) => {
-                    AccountChange::Set(now)
+                Some(Some(predicted)) if self.add_code(address, predicted, &mut inputs) => {
+                    AccountChange::Set(predicted)
                 }
                 _ => AccountChange::Unchanged,
             };
             let mut storage = Vec::new();
             while let Some(slot) = records.slot() {
                 let slot = slot.slot();
-                let now = self.slot(address, slot).filter(|now| now.task != Some(task));
-                storage.extend(now.map(|Predicted { value, .. }| SlotChange { slot, value }));
+                let predicted =
+                    self.slot(address, slot).filter(|predicted| predicted.task != Some(task));
+                storage.extend(predicted.map(|Predicted { value, .. }| SlotChange { slot, value }));
             }
             if change != AccountChange::Unchanged || !storage.is_empty() {
                 inputs.accounts.push(AccountDiff {
@@ -217,10 +219,11 @@ impl<'a, 's> Lookahead<'a, 's> {
 
     fn write_account(&mut self, touched: &TouchedAccount<'_>, task: Option<usize>) {
         let address = *touched.address();
-        let mut now = match touched.change() {
+        let mut predicted = match touched.change() {
             AccountChange::Set(mut account) => {
                 if let Some(assumed) = touched.assumed_sender()
-                    && let Some(actual) = self.account(&address).and_then(|now| now.value)
+                    && let Some(actual) =
+                        self.account(&address).and_then(|predicted| predicted.value)
                 {
                     let wei = account.balance.wrapping_sub(assumed.balance);
                     account.balance = predict_balance(actual.balance, wei);
@@ -235,10 +238,10 @@ impl<'a, 's> Lookahead<'a, 's> {
             }),
         };
         if let Some(wei) = touched.delta() {
-            let account = now.value.get_or_insert_default();
+            let account = predicted.value.get_or_insert_default();
             account.balance = predict_balance(account.balance, wei);
         }
-        self.accounts.insert(address, now);
+        self.accounts.insert(address, predicted);
     }
 }
 

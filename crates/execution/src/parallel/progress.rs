@@ -11,16 +11,16 @@ use alloy_consensus::{Eip658Value, Transaction as _};
 use blockraft_primitives::{Receipt, Transaction};
 use std::mem::replace;
 
-/// Receipts and gas of the transactions before `index`.
+/// The receipts and gas of the transactions that the committer has processed so far.
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
-    /// The next transaction to commit.
+    /// Index of the next transaction to commit.
     pub(crate) index: usize,
-    /// Transactions in the block so far.
+    /// Number of transactions included in the block so far.
     pub(crate) tx_count: usize,
     pub(crate) gas: BlockGas,
     pub(crate) blob_gas_used: u64,
-    /// Receipts that are not in a chunk.
+    /// The latest receipts, which have not been taken into a chunk for hashing.
     pub(crate) receipts: Vec<Receipt>,
     /// Gas of the transactions whose receipts are in chunks.
     chunked_gas: u64,
@@ -90,13 +90,13 @@ impl Progress {
 
     /// Handles a rejected transaction: a block being built leaves it out, and an existing block
     /// fails.
-    pub(crate) fn refuse(&mut self, tx: &Transaction, refusal: Refusal) {
+    pub(crate) fn refuse(&mut self, tx: &Transaction, rejection: Refusal) {
         match &mut self.selection {
-            Some(selection) if !matches!(refusal, Refusal::State(_)) => {
-                selection.leave_out(self.index, tx, refusal);
+            Some(selection) if !matches!(rejection, Refusal::State(_)) => {
+                selection.leave_out(self.index, tx, rejection);
                 self.index += 1;
             }
-            _ => self.failure = Some(refusal.of_given(self.index, tx)),
+            _ => self.failure = Some(rejection.of_given(self.index, tx)),
         }
     }
 }

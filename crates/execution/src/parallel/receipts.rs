@@ -18,32 +18,33 @@ pub(crate) struct ReceiptChunk {
 impl ReceiptChunk {
     /// Creates a chunk of `receipts`, which belong to the last of `transactions`.
     pub(crate) fn new(transactions: &[Transaction], receipts: Vec<Receipt>) -> Self {
-        let first = transactions.len() - receipts.len();
-        let tx_types = transactions[first..].iter().map(|tx| tx.ty()).collect();
-        Self { first, tx_types, receipts, hashed: HashedReceipts::default() }
+        let first_index = transactions.len() - receipts.len();
+        let tx_types = transactions[first_index..].iter().map(|tx| tx.ty()).collect();
+        Self { first: first_index, tx_types, receipts, hashed: HashedReceipts::default() }
     }
 
     pub(crate) fn hash(&mut self) {
         self.hashed = HashedReceipts::on_this_thread(&self.tx_types, self.first, &self.receipts);
     }
 
-    /// Joins the chunks of a block, which come in any order, with the receipts that follow them.
+    /// Joins the chunks of a block, which come in any order, with the unhashed receipts that follow
+    /// them.
     pub(crate) fn join(
         mut chunks: Vec<Self>,
-        last: Vec<Receipt>,
+        unhashed_receipts: Vec<Receipt>,
     ) -> (Vec<Receipt>, HashedReceipts) {
         if chunks.is_empty() {
-            return (last, HashedReceipts::default());
+            return (unhashed_receipts, HashedReceipts::default());
         }
         chunks.sort_unstable_by_key(|chunk| chunk.first);
         let count = chunks.iter().map(|chunk| chunk.receipts.len()).sum::<usize>();
-        let mut receipts = Vec::with_capacity(count + last.len());
+        let mut receipts = Vec::with_capacity(count + unhashed_receipts.len());
         let mut hashed = HashedReceipts::default();
         for chunk in chunks {
             receipts.extend(chunk.receipts);
             hashed = hashed.followed_by(chunk.hashed);
         }
-        receipts.extend(last);
+        receipts.extend(unhashed_receipts);
         (receipts, hashed)
     }
 }

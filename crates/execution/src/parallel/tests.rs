@@ -19,12 +19,12 @@ use blockraft_primitives::{Account, ChainSpec, MemoryState, Receipt, StateDiff, 
 use shuttle::{Config, Runner as Shuttle, scheduler::RandomScheduler, thread};
 
 const COINBASE: Address = Address::repeat_byte(0xfe);
-/// Adds one to its slot zero.
+/// A contract that increments its slot zero.
 const COUNTER: Address = Address::repeat_byte(0xc1);
-/// Stores the balances of the fee recipient and of its caller.
+/// A contract that stores the balances of the fee recipient and of its caller.
 const OBSERVER: Address = Address::repeat_byte(0xc2);
 
-/// Adds one to the slot of its caller.
+/// A contract that increments a separate slot for each caller.
 const OWN_COUNTER: Address = Address::repeat_byte(0xc3);
 /// Two more contracts like [`COUNTER`].
 const COUNTERS: [Address; 2] = [Address::repeat_byte(0xc4), Address::repeat_byte(0xc5)];
@@ -33,7 +33,7 @@ fn user(number: u8) -> Address {
     Address::repeat_byte(number)
 }
 
-/// A block with its serial result.
+/// A test block with the result of its serial execution.
 struct Block {
     spec: ChainSpec,
     header: Header,
@@ -45,7 +45,8 @@ struct Block {
 }
 
 impl Block {
-    /// A block full of conflicts: a counter, balances that are read, senders that were paid.
+    /// Creates a block with many conflicts: a shared counter, balance reads, and senders that
+    /// earlier transactions fund.
     fn of_conflicts() -> Self {
         Self::new(&[
             (1, COUNTER, 0),
@@ -92,8 +93,8 @@ impl Block {
         execute_share(&input, &self.state, indices, ExecutionOptions::default()).unwrap()
     }
 
-    /// Runs the block on this many threads of shuttle, and compares. Returns how many transactions
-    /// workers ran again.
+    /// Runs the block on `threads` shuttle threads, and asserts that the result equals the serial
+    /// one. Returns how many transactions workers ran again.
     fn check(&self, threads: usize, remote_outcomes: Vec<(usize, Outcome)>) -> usize {
         let Self { spec, header, env, transactions, .. } = self;
         let block = ParentBlock::of(header);
@@ -103,15 +104,21 @@ impl Block {
         let mut committer = Committer::new(transactions, env, None, None, remote_outcomes, None);
         let indices = committer.missing();
         let written = state.writes_so_far().unwrap();
-        let assigned = (indices, threads);
         let tasks = TaskQueue { tasks: VecDeque::new(), idle: 0 };
-        let parallel =
-            ParallelRun::new(&parent, &mut committer, &mut state, &written, assigned, tasks);
+        let round = ParallelRun::new(
+            &parent,
+            &mut committer,
+            &mut state,
+            &written,
+            indices,
+            threads,
+            tasks,
+        );
         thread::scope(|scope| {
-            (1..threads).for_each(|worker| spawn(&parallel, scope, Some(worker)));
-            parallel.work(Some(0), &|| spawn(&parallel, scope, None));
+            (1..threads).for_each(|worker| spawn(&round, scope, Some(worker)));
+            round.work(Some(0), &|| spawn(&round, scope, None));
         });
-        parallel.finish();
+        round.finish();
         committer.commit(&state, MissingOutcome::RunBelow(usize::MAX));
         let Committer { progress, retried_by_workers, .. } = committer;
         let receipts = ReceiptChunk::join(progress.hashed, progress.receipts).0;
@@ -125,11 +132,11 @@ impl Block {
 
 /// Starts a worker on a thread of shuttle.
 fn spawn<'scope>(
-    parallel: &'scope ParallelRun<'_, '_, '_>,
+    round: &'scope ParallelRun<'_, '_, '_>,
     scope: &'scope thread::Scope<'scope, '_>,
     worker: Option<usize>,
 ) {
-    scope.spawn(move || parallel.work(worker, &|| spawn(parallel, scope, None)));
+    scope.spawn(move || round.work(worker, &|| spawn(round, scope, None)));
 }
 
 fn input<'a>(
@@ -180,11 +187,11 @@ fn state() -> MemoryState {
 }
 
 fn tx(sender: Address, nonce: u64, to: Address, wei: u64) -> Transaction {
-    let plain = to < COUNTER;
+    let is_value_transfer = to < COUNTER;
     let tx = TxEip1559 {
         chain_id: 1,
         nonce,
-        gas_limit: if plain { 21_000 } else { 100_000 },
+        gas_limit: if is_value_transfer { 21_000 } else { 100_000 },
         max_fee_per_gas: 2,
         max_priority_fee_per_gas: 2,
         to: TxKind::Call(to),
@@ -196,13 +203,13 @@ fn tx(sender: Address, nonce: u64, to: Address, wei: u64) -> Transaction {
 }
 
 /// Runs `check` under many thread interleavings, drawn from a fixed seed.
-fn in_any_order(orders: usize, check: impl Fn() + Send + Sync + 'static) {
+fn in_any_order(interleaving_count: usize, check: impl Fn() + Send + Sync + 'static) {
     const SEED: u64 = 20_260_722;
     let mut config = Config::new();
     // The EVM needs more than the default stack.
     config.stack_size = 1 << 20;
     config.silence_warnings = true;
-    Shuttle::new(RandomScheduler::new_from_seed(SEED, orders), config).run(check);
+    Shuttle::new(RandomScheduler::new_from_seed(SEED, interleaving_count), config).run(check);
 }
 
 #[test]
@@ -246,8 +253,8 @@ fn transactions_with_stale_reads_are_reexecuted_under_any_worker_interleaving() 
     // This one reads the fee recipient's balance, so it is left to the committer.
     rows.push((1, OBSERVER, 0));
     let block = Block::new(&rows);
-    // Each ran alone. The first is missing, so the stale ones are found while workers run, some of
-    // which have stopped.
+    // Each transaction ran separately on the parent state. The first is missing, so the stale ones
+    // are found while workers run, some of which have stopped.
     let remote_outcomes: Vec<_> = (1..rows.len()).flat_map(|index| block.share(&[index])).collect();
     in_any_order(500, move || {
         assert_eq!(block.check(3, remote_outcomes.clone()), 6);

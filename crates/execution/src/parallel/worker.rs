@@ -42,8 +42,9 @@ pub fn execute_share(
     run_share(input, state, indices, options, ExecutorMode::Speculative)
 }
 
-/// Like [`execute_share`], but returns the outcomes that a member of 0.3 returns, byte for byte.
-/// They read the sender's account exactly, and count every touched empty account as written.
+/// Runs a share of a block like [`execute_share`], but returns the outcomes that a member running
+/// release 0.3 returns, byte for byte. They read the sender's account exactly, and count every
+/// touched empty account as written.
 pub fn execute_legacy_share(
     input: &BlockInput<'_>,
     state: &dyn StateReader,
@@ -62,10 +63,10 @@ fn run_share(
 ) -> Result<Vec<(usize, Outcome)>, ExecutionError> {
     let account_count = account_count(indices.iter().map(|index| &input.transactions[*index]));
     let deadline = options.deadline.clone();
-    let is_over = || deadline.as_ref().is_some_and(Deadline::has_passed);
+    let should_stop = || deadline.as_ref().is_some_and(Deadline::has_passed);
     with_worker(input, state, options, mode, account_count, &mut |worker, outcomes| {
         outcomes.reserve(indices.len());
-        worker.run(input.transactions, indices, outcomes, is_over);
+        worker.run(input.transactions, indices, outcomes, should_stop);
     })
 }
 
@@ -80,15 +81,15 @@ pub fn execute_prefix(
 ) -> Result<Vec<(usize, Outcome)>, ExecutionError> {
     with_worker(input, state, options, ExecutorMode::Speculative, 0, &mut |worker, outcomes| {
         for group in &mut *groups {
-            let first = outcomes.len();
+            let first_index = outcomes.len();
             let indices = Vec::from_iter(0..group.len());
             worker.run(group, &indices, outcomes, || false);
-            outcomes[first..].iter_mut().for_each(|(index, _)| *index += first);
+            outcomes[first_index..].iter_mut().for_each(|(index, _)| *index += first_index);
         }
     })
 }
 
-/// Outcomes by transaction index; `None` for a refused transaction.
+/// Speculative outcomes, each with its transaction's index; `None` for a rejected transaction.
 pub(super) type Outcomes = Vec<(usize, Option<Outcome>)>;
 
 /// Calls `run` with a worker on the state before the block's first transaction, and returns the
@@ -112,8 +113,8 @@ fn with_worker(
     let executor = TxExecutor::new(&state, mode, env, options.watchdog);
     let mut outcomes = Vec::new();
     run(&mut Worker::new(executor), &mut outcomes);
-    let ran = |(index, outcome): (usize, Option<Outcome>)| Some((index, outcome?));
-    Ok(outcomes.into_iter().filter_map(ran).collect())
+    let with_outcome = |(index, outcome): (usize, Option<Outcome>)| Some((index, outcome?));
+    Ok(outcomes.into_iter().filter_map(with_outcome).collect())
 }
 
 /// Runs transactions optimistically on a private state.
@@ -132,39 +133,39 @@ impl<'a, 's> Worker<'a, 's> {
         Self { executor, outputs: Default::default(), packer }
     }
 
-    /// The worker's private state.
+    /// Returns the worker's private state.
     pub(super) fn state(&self) -> &'a RefCell<BlockState<'s>> {
         self.executor.state()
     }
 
     /// Runs the transactions at `indices` in this order and adds their outcomes, `None` for a
-    /// refused one. Stops early if `is_over` returns `true`.
+    /// rejected one. Stops early if `should_stop` returns `true`.
     pub(crate) fn run(
         &mut self,
         transactions: &[Transaction],
         indices: &[usize],
         outcomes: &mut Outcomes,
-        is_over: impl Fn() -> bool,
+        should_stop: impl Fn() -> bool,
     ) {
         let Self { executor, outputs, packer } = self;
         let prefetch = Prefetch::new(indices.iter().map(|index| &transactions[*index]));
-        for (first, indices) in (0..).step_by(TOGETHER).zip(indices.chunks(TOGETHER)) {
-            if is_over() {
+        for (first_index, indices) in (0..).step_by(TOGETHER).zip(indices.chunks(TOGETHER)) {
+            if should_stop() {
                 return;
             }
             let accounts = indices.iter().flat_map(|index| {
                 let tx = &transactions[*index];
                 iter::once(tx.signer()).chain(tx.to())
             });
-            let slots = prefetch.slots(first);
+            let slots = prefetch.slots(first_index);
             // Ignore a panic of the state's reader: the transaction that needs the value panics
             // again and is reported.
             let state = executor.state();
             let prefetch_state = || state.borrow_mut().prefetch(accounts, slots);
             let _ = catch_unwind(AssertUnwindSafe(prefetch_state));
-            for ((number, index), output) in (first..).zip(indices).zip(&mut *outputs) {
+            for ((number, index), output) in (first_index..).zip(indices).zip(&mut *outputs) {
                 prefetch.prepare(number);
-                // A refused transaction writes nothing. The committer runs it again.
+                // A rejected transaction writes nothing. The committer runs it again.
                 let _ = executor.run(&transactions[*index], output);
                 executor.state().borrow_mut().write(&output.writes);
             }

@@ -1,4 +1,4 @@
-//! Deposits (EIP-6110).
+//! Extracts deposit requests from the logs of the deposit contract (EIP-6110).
 
 use alloy_eips::eip6110::MAINNET_DEPOSIT_CONTRACT_ADDRESS;
 use alloy_evm::{
@@ -11,7 +11,7 @@ use blockraft_primitives::{ChainSpec, Receipt};
 /// keccak256 of `DepositEvent(bytes,bytes,bytes,bytes,bytes)`.
 const DEPOSIT_EVENT: B256 =
     b256!("649bbc62d0e31342afea4e5cd82d4049e7e1ee912fc0889aa790803be39038c5");
-/// Offset and length of each field; the contract emits no other layout.
+/// Offset and length of each field in a deposit event's data; the contract emits no other layout.
 const FIELDS: [(usize, usize); 5] = [(160, 48), (256, 32), (320, 8), (384, 96), (512, 8)];
 const DATA_LEN: usize = 576;
 
@@ -35,7 +35,7 @@ pub(crate) fn deposits(
     Ok(requests.into())
 }
 
-/// Whether there may be deposits in a block with this bloom.
+/// Returns whether a block with this logs bloom may contain deposits.
 pub(crate) fn may_have_deposits(spec: &ChainSpec, bloom: &Bloom) -> bool {
     bloom.contains_input(BloomInput::Raw(deposit_contract(spec).as_slice()))
 }
@@ -45,8 +45,8 @@ fn deposit_contract(spec: &ChainSpec) -> Address {
 }
 
 fn is_deposit_layout(data: &[u8]) -> bool {
-    let word = |at: usize| {
-        let (high, low) = data[at..at + 32].split_at(24);
+    let word = |start: usize| {
+        let (high, low) = data[start..start + 32].split_at(24);
         let low = u64::from_be_bytes(low.try_into().expect("eight bytes"));
         high.iter().all(|byte| *byte == 0).then_some(low)
     };

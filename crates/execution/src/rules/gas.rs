@@ -7,32 +7,33 @@ use blockraft_primitives::ChainSpec;
 use revm::{context::Cfg, context_interface::result::ResultGas, primitives::hardfork::SpecId};
 use std::ops::AddAssign;
 
-/// The least gas that a transaction of Osaka or before uses.
+/// Minimum gas that a transaction uses up to Osaka.
 const TX_GAS_MIN: u64 = 21_000;
 
-/// The least gas that a transaction uses from Amsterdam on (EIP-2780).
+/// Minimum gas that a transaction uses from Amsterdam on (EIP-2780).
 const TX_GAS_MIN_AMSTERDAM: u64 = 12_000;
 
-/// Gas of one transaction or of several.
+/// Gas used by one or several transactions, split into paid, execution and state gas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct GasUsed {
     /// Gas that senders pay for, as in receipts.
     pub paid: u64,
-    /// Execution gas; from Amsterdam on before refunds (EIP-7778).
+    /// Execution gas, which from Amsterdam on is counted before refunds (EIP-7778).
     pub execution: u64,
     /// State gas (EIP-8037); zero before Amsterdam.
     pub state: u64,
 }
 
 impl GasUsed {
-    /// The gas of a transaction before Amsterdam, when all sums are the same.
+    /// Returns the gas used by a transaction before Amsterdam, when paid gas equals execution gas
+    /// and there is no state gas.
     pub(crate) fn before_amsterdam(gas: u64) -> Self {
         Self { paid: gas, execution: gas, state: 0 }
     }
 
-    /// The gas of a transaction in a block of this fork.
-    pub fn of(gas: &ResultGas, fork: SpecId) -> Self {
-        if fork < SpecId::AMSTERDAM {
+    /// Converts revm's gas result of a transaction, by the rules of `hardfork`.
+    pub fn of(gas: &ResultGas, hardfork: SpecId) -> Self {
+        if hardfork < SpecId::AMSTERDAM {
             return Self::before_amsterdam(gas.tx_gas_used());
         }
         Self {
@@ -74,7 +75,7 @@ impl AddAssign for GasUsed {
     }
 }
 
-/// The gas of a block in progress, and its limits.
+/// The gas that a block has used so far, and its gas limits.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct BlockGas {
     pub(crate) used: GasUsed,
@@ -96,7 +97,8 @@ impl BlockGas {
         self.limit - self.used.in_header()
     }
 
-    /// See [`GasUsed::check_room`].
+    /// Checks that the block has room for a transaction with this gas limit: see
+    /// [`GasUsed::check_room`].
     pub(crate) fn check_room(&self, tx_gas_limit: u64) -> Result<(), u64> {
         self.used.check_room(self.limit, tx_gas_limit, self.tx_cap)
     }
@@ -111,7 +113,7 @@ impl BlockGas {
     }
 }
 
-/// The least gas that any transaction uses in a block at `timestamp`.
+/// Returns the minimum gas that any transaction uses in a block at `timestamp`.
 pub(crate) fn tx_gas_min(spec: &ChainSpec, timestamp: u64) -> u64 {
     if spec.is_amsterdam_active_at_timestamp(timestamp) { TX_GAS_MIN_AMSTERDAM } else { TX_GAS_MIN }
 }

@@ -1,4 +1,4 @@
-//! The outcome of a transaction that ran on a worker, here or on another member.
+//! The outcome of a transaction that ran on a speculative worker, locally or on another member.
 
 use super::{
     Read, TxResult, Writes,
@@ -20,12 +20,12 @@ pub struct Outcome {
     pub(crate) codes: Option<Box<NewCodes>>,
 }
 
-/// Codes that accounts received, by hash.
+/// Bytecode that a transaction assigned to accounts, with its code hash.
 #[derive(Clone, Debug)]
 pub(crate) struct NewCodes(pub(crate) Vec<(B256, Bytecode)>);
 
 impl NewCodes {
-    /// Returns `None` for an empty list.
+    /// Boxes the bytecodes, or returns `None` if there are none.
     pub(crate) fn new(codes: Vec<(B256, Bytecode)>) -> Option<Box<Self>> {
         (!codes.is_empty()).then(|| Box::new(Self(codes)))
     }
@@ -35,7 +35,7 @@ impl NewCodes {
 /// transaction.
 #[derive(Debug, Default)]
 pub(crate) struct TxOutput {
-    /// `None` if the transaction was refused.
+    /// The receipt data; `None` if the transaction was rejected.
     pub(crate) result: Option<TxResult>,
     pub(crate) reservation: GasReservation,
     pub(crate) reads: Vec<Read>,
@@ -45,7 +45,8 @@ pub(crate) struct TxOutput {
 }
 
 impl TxOutput {
-    /// Moves the outcome out; `None` if the transaction was refused.
+    /// Packs the result, reads and writes into an outcome. Returns `None` if the transaction was
+    /// rejected.
     pub(crate) fn pack(&mut self, packer: &mut Packer) -> Option<Outcome> {
         let result = self.result.take()?;
         let rwset = packer.pack(self.reservation, &self.reads, &self.block_reads, &mut self.writes);

@@ -3,8 +3,8 @@
 //! The committer validates a block's outcomes sequentially, and memory latency dominates that work.
 //! A set is therefore contiguous, holds each location once, and uses the same layout on the wire.
 //!
-//! The layout is the gas reservation, the tip, and a series of records: an account, followed by the
-//! slots of it that were read next. Each record has the value read and the value written, as
+//! The layout is the gas reservation, the tip, and a series of records: an account, followed by
+//! those of its slots that were read next. Each record has the value read and the value written, as
 //! numbers of 16 or 32 bytes. Values are never truncated, because that could make a stale read look
 //! valid.
 
@@ -17,7 +17,7 @@ use prefetch_index::prefetch_index;
 pub(crate) use pack::Packer;
 pub(crate) use records::{Record, Records, TouchedAccount, TouchedSlot};
 
-/// The reads and writes of one transaction, packed.
+/// The reads and writes of one transaction, packed into a contiguous buffer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ReadWriteSet(Box<[u8]>);
 
@@ -46,13 +46,13 @@ const LINES_PREFETCHED: usize = 8;
 const LINES_PREFETCHED_MAX: usize = 64;
 
 impl ReadWriteSet {
-    /// Prefetches the first lines of a set that will be read soon.
+    /// Prefetches the first cache lines of a read/write set that will be read soon.
     #[inline]
     pub(crate) fn prefetch(&self) {
         self.prefetch_lines(0, LINES_PREFETCHED);
     }
 
-    /// Prefetches the rest of a long set that will be read next.
+    /// Prefetches the rest of a long read/write set that will be read next.
     #[inline]
     pub(crate) fn prefetch_rest(&self) {
         self.prefetch_lines(LINES_PREFETCHED, LINES_PREFETCHED_MAX);
@@ -60,8 +60,8 @@ impl ReadWriteSet {
 
     #[inline]
     fn prefetch_lines(&self, first: usize, end: usize) {
-        for at in (first * LINE_BYTES..self.0.len().min(end * LINE_BYTES)).step_by(LINE_BYTES) {
-            prefetch_index(&self.0, at);
+        for offset in (first * LINE_BYTES..self.0.len().min(end * LINE_BYTES)).step_by(LINE_BYTES) {
+            prefetch_index(&self.0, offset);
         }
     }
 
@@ -74,13 +74,13 @@ impl ReadWriteSet {
 /// Values of a record's first byte, which describes the read.
 mod read_kind {
     pub(super) const KIND: u8 = 0x0f;
-    /// An account that was not read itself.
+    /// The account itself was not read; the record only introduces its slots or a write.
     pub(super) const NOTHING: u8 = 0;
     pub(super) const ABSENT: u8 = 1;
     pub(super) const ACCOUNT: u8 = 2;
     pub(super) const SHAPE: u8 = 3;
     pub(super) const CODELESS: u8 = 4;
-    /// [`CODELESS`] with the account of the parent state.
+    /// A [`CODELESS`] read that includes the parent state's account.
     pub(super) const CODELESS_ACCOUNT: u8 = 5;
     pub(super) const NO_STORAGE: u8 = 6;
     pub(super) const STORAGE: u8 = 7;
@@ -91,7 +91,8 @@ mod read_kind {
     /// The value was written earlier in the block. Without this flag it comes from the parent
     /// state.
     pub(super) const FROM_BLOCK: u8 = 0x20;
-    /// Numbers of the record have 32 bytes. Most are below 2^128 and have 16.
+    /// The record's numbers take 32 bytes each. Without this flag they are below 2^128 and take 16,
+    /// which is the usual case.
     pub(super) const WIDE: u8 = 0x40;
     /// With [`ACCOUNT`]: the account is the sender's, and the upfront cost follows it.
     pub(super) const SENDER: u8 = 0x80;
@@ -108,7 +109,7 @@ mod write_kind {
     /// The account that was set has code.
     pub(super) const CODE: u8 = 0x04;
     pub(super) const WIPED: u8 = 0x08;
-    /// There is a balance delta.
+    /// The record has a balance delta.
     pub(super) const DELTA: u8 = 0x10;
 }
 

@@ -1,8 +1,8 @@
 //! The wire encoding of outcomes that a member sends to the leader.
 //!
-//! A version byte, then an RLP list of outcomes: the transaction's index, whether it succeeded, its
-//! gas, its logs, its [`ReadWriteSet`], new codes and, where the block has them, its execution gas
-//! and state gas. Equal outcomes give equal bytes.
+//! The encoding is a version byte followed by an RLP list of outcomes. Each has the transaction's
+//! index, whether it succeeded, its gas, its logs, its [`ReadWriteSet`], new codes and, where the
+//! block has them, its execution gas and state gas. Equal outcomes give equal bytes.
 
 use super::{
     TxResult, bytecode,
@@ -13,41 +13,44 @@ use crate::rules::gas::GasUsed;
 use alloy_primitives::{Bytes, Log, keccak256};
 use alloy_rlp::{Decodable, Encodable, Error, Header, RlpEncodable};
 
-/// Version of the encoding and of the read and write sets in it.
+/// Version of the wire encoding of transaction outcomes, including their read and write sets.
 pub const OUTCOMES_VERSION: u8 = 10;
 
 /// Version of outcomes that include Amsterdam's execution gas and state gas.
 const OUTCOMES_VERSION_AMSTERDAM: u8 = 11;
 
-/// Versions of outcomes that read every sender exactly. Members of 0.3 decode only these.
+/// Versions of outcomes that read every sender exactly. Members running release 0.3 decode only
+/// these.
 const LEGACY_VERSION: u8 = 8;
 const LEGACY_VERSION_AMSTERDAM: u8 = 9;
 
-/// An error in decoding outcomes.
+/// An error in decoding the transaction outcomes that another member sent.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum OutcomesError {
-    /// Encoded by another version, or empty.
+    /// The version byte is unsupported, or the input is empty.
     #[error("execution outcomes version {got:?} is not supported, expected {OUTCOMES_VERSION}")]
     Version {
-        /// Version found.
+        /// The version byte that was found; `None` for an empty input.
         got: Option<u8>,
     },
-    /// Not the RLP that this version writes.
+    /// The RLP is malformed for this version.
     #[error("failed to decode execution outcomes: {0}")]
     Rlp(#[from] alloy_rlp::Error),
 }
 
 /// Encodes outcomes with the indices of their transactions, in the oldest version that fits them.
 pub fn encode_outcomes(outcomes: &[(usize, Outcome)]) -> Vec<u8> {
-    let has_sums = outcomes.iter().any(|(_, outcome)| {
+    let has_gas_dimensions = outcomes.iter().any(|(_, outcome)| {
         let gas_used = outcome.result.gas_used;
         gas_used != GasUsed::before_amsterdam(gas_used.paid)
     });
-    let encoded = outcomes.iter().map(|outcome| EncodedOutcome::new(outcome, has_sums));
+    let encoded = outcomes
+        .iter()
+        .map(|(index, outcome)| EncodedOutcome::new(*index, outcome, has_gas_dimensions));
     let encoded: Vec<EncodedOutcome<'_>> = encoded.collect();
     let mut bytes = Vec::with_capacity(1 + encoded.length());
     let has_sender_reads = outcomes.iter().any(|(_, outcome)| outcome.rwset.has_sender_read());
-    bytes.push(match (has_sender_reads, has_sums) {
+    bytes.push(match (has_sender_reads, has_gas_dimensions) {
         (false, false) => LEGACY_VERSION,
         (false, true) => LEGACY_VERSION_AMSTERDAM,
         (true, false) => OUTCOMES_VERSION,
@@ -57,9 +60,9 @@ pub fn encode_outcomes(outcomes: &[(usize, Outcome)]) -> Vec<u8> {
     bytes
 }
 
-/// The inverse of [`encode_outcomes`].
+/// Decodes outcomes and the indices of their transactions, as written by [`encode_outcomes`].
 pub fn decode_outcomes(bytes: &[u8]) -> Result<Vec<(usize, Outcome)>, OutcomesError> {
-    let (has_sums, mut rlp) = match bytes.split_first() {
+    let (has_gas_dimensions, mut rlp) = match bytes.split_first() {
         Some((&(LEGACY_VERSION | OUTCOMES_VERSION), rlp)) => (false, rlp),
         Some((&(LEGACY_VERSION_AMSTERDAM | OUTCOMES_VERSION_AMSTERDAM), rlp)) => (true, rlp),
         other => return Err(OutcomesError::Version { got: other.map(|(version, _)| *version) }),
@@ -68,7 +71,7 @@ pub fn decode_outcomes(bytes: &[u8]) -> Result<Vec<(usize, Outcome)>, OutcomesEr
     let mut outcomes = Vec::new();
     while !list.is_empty() {
         let mut fields = Header::decode_bytes(&mut list, true)?;
-        outcomes.push(outcome(&mut fields, has_sums)?);
+        outcomes.push(outcome(&mut fields, has_gas_dimensions)?);
         if !fields.is_empty() {
             return Err(Error::UnexpectedLength.into());
         }
@@ -76,7 +79,7 @@ pub fn decode_outcomes(bytes: &[u8]) -> Result<Vec<(usize, Outcome)>, OutcomesEr
     if rlp.is_empty() { Ok(outcomes) } else { Err(Error::UnexpectedLength.into()) }
 }
 
-/// An outcome as it is encoded.
+/// The RLP representation of a transaction's outcome.
 #[derive(RlpEncodable)]
 #[rlp(trailing)]
 struct EncodedOutcome<'a> {
@@ -91,14 +94,12 @@ struct EncodedOutcome<'a> {
 }
 
 impl<'a> EncodedOutcome<'a> {
-    fn new(
-        (index, Outcome { result, rwset, codes }): &'a (usize, Outcome),
-        has_sums: bool,
-    ) -> Self {
+    fn new(index: usize, outcome: &'a Outcome, has_gas_dimensions: bool) -> Self {
+        let Outcome { result, rwset, codes } = outcome;
         let TxResult { success, gas_used: GasUsed { paid, execution, state }, logs } = result;
         let codes = codes.iter().flat_map(|codes| &codes.0);
         let codes = codes.map(|(_, code)| code.original_bytes()).collect();
-        let index = *index as u64;
+        let index = index as u64;
         let rwset = rwset.as_bytes();
         Self {
             index,
@@ -107,13 +108,13 @@ impl<'a> EncodedOutcome<'a> {
             logs,
             rwset,
             codes,
-            execution_gas: has_sums.then_some(*execution),
-            state_gas: has_sums.then_some(*state),
+            execution_gas: has_gas_dimensions.then_some(*execution),
+            state_gas: has_gas_dimensions.then_some(*state),
         }
     }
 }
 
-fn outcome(fields: &mut &[u8], has_sums: bool) -> alloy_rlp::Result<(usize, Outcome)> {
+fn outcome(fields: &mut &[u8], has_gas_dimensions: bool) -> alloy_rlp::Result<(usize, Outcome)> {
     let index = u64::decode(fields)? as usize;
     let success = bool::decode(fields)?;
     let paid = u64::decode(fields)?;
@@ -125,7 +126,7 @@ fn outcome(fields: &mut &[u8], has_sums: bool) -> alloy_rlp::Result<(usize, Outc
     let rwset = rwset.ok_or(Error::Custom("invalid read/write set encoding"))?;
     let codes: Vec<Bytes> = Vec::decode(fields)?;
     let codes = codes.into_iter().map(|code| (keccak256(&code), bytecode(code))).collect();
-    let gas_used = if has_sums {
+    let gas_used = if has_gas_dimensions {
         GasUsed { paid, execution: u64::decode(fields)?, state: u64::decode(fields)? }
     } else {
         GasUsed::before_amsterdam(paid)

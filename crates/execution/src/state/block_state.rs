@@ -29,7 +29,7 @@ pub(crate) struct BlockState<'a> {
     /// The cached accounts. Accounts and slots use index maps, because a hash table with such large
     /// entries soon exceeds the CPU cache.
     accounts: AddressIndexMap<CachedAccount>,
-    /// Codes that were read or written.
+    /// Bytecode that was read or written, by code hash.
     codes: B256Map<Bytecode>,
 }
 
@@ -69,7 +69,7 @@ impl<'a> BlockState<'a> {
         Self { reader, parent, code_cache, accounts, codes: B256Map::default() }
     }
 
-    /// The cached account, after reading it from the parent state if it was not cached.
+    /// Returns the cached account, loading it from the parent state on a cache miss.
     pub(crate) fn load(&mut self, address: Address) -> Result<&mut CachedAccount, DatabaseError> {
         load(self.reader, &mut self.accounts, address)
     }
@@ -79,7 +79,7 @@ impl<'a> BlockState<'a> {
         self.accounts.get_mut(address).expect("an account is read before it is written")
     }
 
-    /// The value of a slot, and whether it is that of the parent state.
+    /// Returns the value of a slot, and whether it is still that of the parent state.
     pub(crate) fn slot(
         &mut self,
         address: Address,
@@ -89,8 +89,8 @@ impl<'a> BlockState<'a> {
         let is_empty = account.starts_empty();
         match account.slots.entry(slot) {
             IndexEntry::Occupied(entry) => {
-                let CachedSlot { before, now } = *entry.get();
-                Ok((now, now == before && !account.is_wiped))
+                let CachedSlot { before: original, now: present } = *entry.get();
+                Ok((present, present == original && !account.is_wiped))
             }
             IndexEntry::Vacant(_) if is_empty => Ok((U256::ZERO, !account.is_wiped)),
             IndexEntry::Vacant(entry) => {
@@ -101,7 +101,7 @@ impl<'a> BlockState<'a> {
         }
     }
 
-    /// Whether an account without nonce and code has storage (EIP-7610).
+    /// Returns whether an account without nonce and code has storage (EIP-7610).
     pub(crate) fn has_storage(&mut self, address: Address) -> Result<bool, DatabaseError> {
         let account = load(self.reader, &mut self.accounts, address)?;
         if account.slots.values().any(|slot| !slot.now.is_zero()) {
@@ -159,7 +159,9 @@ impl<'a> BlockState<'a> {
         let mut missing = Vec::with_capacity(2 * TOGETHER);
         missing.extend(slots.filter(|(address, slot)| {
             let account = cached.get(address);
-            account.is_some_and(|a| !a.starts_empty() && !a.slots.contains_key(slot))
+            account.is_some_and(|cached_account| {
+                !cached_account.starts_empty() && !cached_account.slots.contains_key(slot)
+            })
         }));
         let read: Vec<_> =
             missing.iter().map(|(address, slot)| reader.storage(*address, *slot)).collect();
@@ -185,7 +187,8 @@ impl<'a> BlockState<'a> {
         }
     }
 
-    /// Applies writes of transactions that this thread has not run.
+    /// Applies writes of transactions that this thread has not run, after loading the accounts and
+    /// slots that they write.
     pub(crate) fn write_unread(&mut self, writes: &Writes) -> Result<(), DatabaseError> {
         for AccountDiff { address, storage, .. } in &writes.accounts {
             self.load(*address)?;
@@ -196,7 +199,7 @@ impl<'a> BlockState<'a> {
     }
 
     /// Applies one account of revm's post-transaction state. revm marks accounts so that one rule
-    /// holds in every fork: a touched empty account is deleted (EIP-161), unless it was just
+    /// holds in every hardfork: a touched empty account is deleted (EIP-161), unless it was just
     /// created.
     pub(crate) fn write_evm(&mut self, address: Address, account: EvmAccount) {
         if !account.is_touched() {
@@ -213,15 +216,18 @@ impl<'a> BlockState<'a> {
             cached.wipe_storage();
         }
         cached.write_slots(account.storage);
-        let now = account_of(&account.info);
-        let is_new = cached.now.replace(now).is_none_or(|was| was.code_hash != now.code_hash);
+        let present = account_of(&account.info);
+        let has_new_code = cached
+            .now
+            .replace(present)
+            .is_none_or(|previous| previous.code_hash != present.code_hash);
         let AccountInfo { code, .. } = account.info;
-        if let Some(code) = code.filter(|_| is_new) {
-            self.codes.entry(now.code_hash).or_insert(code);
+        if let Some(code) = code.filter(|_| has_new_code) {
+            self.codes.entry(present.code_hash).or_insert(code);
         }
     }
 
-    /// The state diff: only what differs from the parent state.
+    /// Returns the state diff, which has only the values that differ from the parent state.
     pub(crate) fn into_diff(self) -> StateDiff {
         let mut accounts = Vec::with_capacity(self.accounts.len());
         let mut codes: BTreeMap<B256, Bytes> = BTreeMap::new();
@@ -260,12 +266,12 @@ fn load<'a>(
     }
 }
 
-/// A worker's state: its EVM and its prefetching share it.
+/// A worker's state is in a `RefCell`, because its EVM and its prefetching share it.
 impl StateSource for RefCell<BlockState<'_>> {
     fn account(&self, address: Address) -> Result<(Option<Account>, bool), DatabaseError> {
         let mut state = self.borrow_mut();
-        let CachedAccount { before, now, .. } = state.load(address)?;
-        Ok((*now, now == before))
+        let CachedAccount { before: original, now: present, .. } = state.load(address)?;
+        Ok((*present, present == original))
     }
 
     fn slot(&self, address: Address, slot: U256) -> Result<(U256, bool), DatabaseError> {
@@ -290,12 +296,12 @@ impl StateSource for RefCell<BlockState<'_>> {
 }
 
 impl CachedAccount {
-    fn new(before: Option<Account>) -> Self {
+    fn new(original: Option<Account>) -> Self {
         let slots = U256IndexMap::default();
-        Self { before, now: before, is_wiped: false, has_storage: None, slots }
+        Self { before: original, now: original, is_wiped: false, has_storage: None, slots }
     }
 
-    /// Whether slots that are not cached are zero.
+    /// Returns whether the slots that are not cached are zero.
     fn starts_empty(&self) -> bool {
         self.is_wiped || self.before.is_none()
     }
@@ -305,7 +311,7 @@ impl CachedAccount {
         self.slots.clear();
     }
 
-    /// Makes room for more slots.
+    /// Reserves capacity for `count` more storage slots.
     fn reserve(&mut self, count: usize) {
         if self.slots.capacity() - self.slots.len() < count {
             self.slots.reserve(count.max((GROWTH - 1) * self.slots.len()));
@@ -327,26 +333,26 @@ impl CachedAccount {
         }
     }
 
-    /// Writes a slot. `before` is used only if the slot is not cached yet.
-    fn write_slot(&mut self, slot: U256, before: U256, now: U256) {
-        let cached = CachedSlot { before, now };
-        self.slots.entry(slot).and_modify(|slot| slot.now = now).or_insert(cached);
+    /// Writes a slot. `original` is used only if the slot is not cached yet.
+    fn write_slot(&mut self, slot: U256, original: U256, present: U256) {
+        let cached = CachedSlot { before: original, now: present };
+        self.slots.entry(slot).and_modify(|slot| slot.now = present).or_insert(cached);
     }
 
     fn write_slots(&mut self, storage: EvmStorage) {
         let starts_empty = self.starts_empty();
         for (slot, value) in storage {
             if value.is_changed() {
-                let before = if starts_empty { U256::ZERO } else { value.original_value };
-                self.write_slot(slot, before, value.present_value);
+                let original = if starts_empty { U256::ZERO } else { value.original_value };
+                self.write_slot(slot, original, value.present_value);
             }
         }
     }
 
     fn new_code_hash(&self) -> Option<B256> {
-        let now = self.now.filter(Account::has_code)?;
-        let is_known = self.before.is_some_and(|before| before.code_hash == now.code_hash);
-        (!is_known).then_some(now.code_hash)
+        let present = self.now.filter(Account::has_code)?;
+        let is_known = self.before.is_some_and(|original| original.code_hash == present.code_hash);
+        (!is_known).then_some(present.code_hash)
     }
 
     fn touched_values(&self, address: Address) -> AccountDiff {
@@ -362,7 +368,7 @@ impl CachedAccount {
     }
 
     fn into_diff(self, address: Address) -> Option<AccountDiff> {
-        let Some(now) = self.now else {
+        let Some(present) = self.now else {
             let deleted = AccountDiff {
                 address,
                 change: AccountChange::Deleted,
@@ -371,14 +377,15 @@ impl CachedAccount {
             };
             return self.before.map(|_| deleted);
         };
-        let is_unchanged = self.before == Some(now);
+        let is_unchanged = self.before == Some(present);
         let changed = self.slots.into_iter().filter(|(_, value)| value.now != value.before);
         let storage: Vec<SlotChange> =
             changed.map(|(slot, value)| SlotChange { slot, value: value.now }).collect();
         if is_unchanged && !self.is_wiped && storage.is_empty() {
             return None;
         }
-        let change = if is_unchanged { AccountChange::Unchanged } else { AccountChange::Set(now) };
+        let change =
+            if is_unchanged { AccountChange::Unchanged } else { AccountChange::Set(present) };
         Some(AccountDiff { address, change, storage_wiped: self.is_wiped, storage })
     }
 }
@@ -415,8 +422,11 @@ mod tests {
         let read = slots.map(|(address, slot)| state.slot(address, slot).unwrap());
         let zero = U256::ZERO;
         assert_eq!(read, [(three, false), (two, true), (zero, true), (zero, true)]);
-        let accounts = [ALICE, TOKEN, ABSENT].map(|a| state.load(a).unwrap().now);
-        assert_eq!(accounts, [ALICE, TOKEN, ABSENT].map(|a| parent.accounts.get(&a).copied()));
+        let accounts = [ALICE, TOKEN, ABSENT].map(|address| state.load(address).unwrap().now);
+        assert_eq!(
+            accounts,
+            [ALICE, TOKEN, ABSENT].map(|address| parent.accounts.get(&address).copied())
+        );
         assert_eq!((cached, state.accounts.len()), (3, 3));
     }
 }

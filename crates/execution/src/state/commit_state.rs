@@ -52,17 +52,17 @@ impl<'a> CommitState<'a> {
         Self { reader, parent, changes, code_cache, needs_serial }
     }
 
-    /// The parent state.
+    /// Returns the reader of the parent state.
     pub(crate) fn parent(&self) -> &'a dyn StateReader {
         self.reader
     }
 
-    /// Whether an account was read that [needs serial execution](needs_serial).
+    /// Returns whether an account was read that [needs serial execution](needs_serial).
     pub(crate) fn needs_serial(&self) -> bool {
         self.needs_serial.get()
     }
 
-    /// Adds codes that came with a transaction.
+    /// Adds the bytecode that a committed transaction deployed.
     #[inline]
     pub(crate) fn add_codes(&self, codes: Option<Box<NewCodes>>) {
         if let Some(codes) = codes {
@@ -78,7 +78,7 @@ impl<'a> CommitState<'a> {
         Ok(Writes { accounts: changes.accounts.clone(), deltas: Vec::new(), codes })
     }
 
-    /// Adds the tips to the fee recipient's balance.
+    /// Adds the accumulated tips to the fee recipient's balance.
     fn settle_tips(&self, changes: &mut Changes) -> Result<(), DatabaseError> {
         if !changes.tips.is_zero() {
             let address = changes.accounts[FEE_RECIPIENT].address;
@@ -89,7 +89,7 @@ impl<'a> CommitState<'a> {
         Ok(())
     }
 
-    /// Adds to the balance of the account at a position.
+    /// Adds `wei` to the balance of the account at `position` in the list of changes.
     fn credit(
         &self,
         changes: &mut Changes,
@@ -112,7 +112,7 @@ impl<'a> CommitState<'a> {
         Ok(account)
     }
 
-    /// The parent's value of a slot. Without an account there is no storage to read.
+    /// Returns a slot's value in the parent state. Without an account there is no storage to read.
     fn parent_slot(&self, address: Address, slot: U256) -> Result<U256, DatabaseError> {
         parent_slot(self.reader, address, slot)
     }
@@ -140,19 +140,20 @@ impl<'a> CommitState<'a> {
             && self.reader.has_storage(address)?)
     }
 
-    /// The account, if the block has written it. The fee recipient's balance lacks the latest tips.
+    /// Returns the account's current value if the block has written it. The fee recipient's balance
+    /// lacks the latest tips.
     pub(crate) fn written_account(&self, address: &Address) -> Option<Option<Account>> {
         let changes = self.changes.borrow();
         changes.account(changes.find(address).position()?)
     }
 
-    /// The slot, if the block has written it.
+    /// Returns the slot's current value if the block has written it.
     #[inline]
     pub(crate) fn written_slot(&self, address: &Address, slot: &U256) -> Option<U256> {
         let mut changes = self.changes.borrow_mut();
         let position = changes.find(address).position()?;
-        let found = changes.find_slot(position, slot);
-        changes.slot(position, found)
+        let probe = changes.find_slot(position, slot);
+        changes.slot(position, probe)
     }
 
     /// Applies the writes of a transaction that ran on this state.
@@ -207,7 +208,8 @@ impl StateSource for CommitState<'_> {
         self.parent.block_hash(self.reader, number)
     }
 
-    /// Writes final values; [`CommitState::apply`] takes balance deltas, too.
+    /// Writes accounts, slots and code, but no balance deltas. [`CommitState::apply`] also applies
+    /// those.
     fn write(&self, writes: &Writes) {
         let mut changes = self.changes.borrow_mut();
         changes.begin();
@@ -216,8 +218,8 @@ impl StateSource for CommitState<'_> {
             let position = changes.position(address);
             changes.write(position, *change, *storage_wiped);
             for change in storage {
-                let found = changes.find_slot(position, &change.slot);
-                changes.write_slot(position, found, *change);
+                let probe = changes.find_slot(position, &change.slot);
+                changes.write_slot(position, probe, *change);
             }
         }
     }

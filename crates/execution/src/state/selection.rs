@@ -1,4 +1,4 @@
-//! Selects the candidates that go into a block being built.
+//! Selects the candidate transactions that go into a block being built.
 
 use crate::{
     evm::{env::BlockAttributes, refusal::Refusal, watchdog::Deadline},
@@ -22,7 +22,7 @@ const DEADLINE_CHECK_GAS: u64 = 500_000;
 /// Workers would otherwise run the whole pool in search of one that fits.
 const MISFIT_COUNT_MAX: usize = 256;
 
-/// The candidates that are in the block so far, and those that are not.
+/// Tracks which candidate transactions a block being built has included, skipped or dropped.
 #[derive(Debug)]
 pub(crate) struct Selection {
     pub(crate) transactions: Vec<Transaction>,
@@ -46,28 +46,28 @@ pub(crate) struct Selection {
 }
 
 impl Selection {
-    /// Creates an empty selection. `expected` is an estimate of how many candidates will be
-    /// included.
+    /// Creates an empty selection. `expected_tx_count` is an estimate of how many candidates will
+    /// be included.
     pub(crate) fn new(
         spec: &ChainSpec,
         header: &Header,
         attributes: &BlockAttributes,
-        expected: usize,
+        expected_tx_count: usize,
         deadline: Option<Deadline>,
     ) -> Self {
-        let time = header.timestamp;
-        let blobs = spec.blob_params(time).map_or(0, |params| params.max_blob_count);
-        let osaka = spec.is_osaka_active_at_timestamp(time);
+        let timestamp = header.timestamp;
+        let blob_count_max = spec.blob_params(timestamp).map_or(0, |params| params.max_blob_count);
+        let is_osaka = spec.is_osaka_active_at_timestamp(timestamp);
         Self {
-            transactions: Vec::with_capacity(expected),
-            included: Vec::with_capacity(expected),
+            transactions: Vec::with_capacity(expected_tx_count),
+            included: Vec::with_capacity(expected_tx_count),
             skipped: Vec::new(),
             dropped: Vec::new(),
             waiting: AddressSet::default(),
             bytes: 0,
-            bytes_max: if osaka { BLOCK_TX_BYTES_MAX } else { usize::MAX },
-            blob_gas_max: blobs * DATA_GAS_PER_BLOB,
-            tx_gas_min: tx_gas_min(spec, time),
+            bytes_max: if is_osaka { BLOCK_TX_BYTES_MAX } else { usize::MAX },
+            blob_gas_max: blob_count_max * DATA_GAS_PER_BLOB,
+            tx_gas_min: tx_gas_min(spec, timestamp),
             gas_limit_max: header.gas_limit.max(attributes.gas_limit),
             misfits: 0,
             deadline,
@@ -81,7 +81,7 @@ impl Selection {
         &self.transactions
     }
 
-    /// Whether the block may have room for the transaction.
+    /// Returns whether the block may have room for the transaction.
     pub(crate) fn admits(&mut self, gas_left: u64, blob_gas_used: u64, tx: &Transaction) -> bool {
         if self.checked_at_gas - gas_left >= DEADLINE_CHECK_GAS {
             self.checked_at_gas = gas_left;
@@ -105,13 +105,13 @@ impl Selection {
         }
     }
 
-    /// Skips a refused transaction, or drops it if it can never run.
-    pub(crate) fn leave_out(&mut self, index: usize, tx: &Transaction, refusal: Refusal) {
-        if matches!(refusal, Refusal::Gas { .. }) && !self.transactions.is_empty() {
+    /// Skips a rejected transaction, or drops it if it can never run.
+    pub(crate) fn leave_out(&mut self, index: usize, tx: &Transaction, rejection: Refusal) {
+        if matches!(rejection, Refusal::Gas { .. }) && !self.transactions.is_empty() {
             self.misfits += 1;
             self.is_closed |= self.misfits >= MISFIT_COUNT_MAX;
         }
-        match self.verdict(refusal, tx) {
+        match self.verdict(rejection, tx) {
             Some(reason) => self.dropped.push((index, reason)),
             None => self.skip(index, tx.signer()),
         }
@@ -126,9 +126,9 @@ impl Selection {
     }
 
     /// Returns the reason to drop a rejected transaction, or `None` if it may run in a later block.
-    fn verdict(&self, refusal: Refusal, tx: &Transaction) -> Option<DropReason> {
+    fn verdict(&self, rejection: Refusal, tx: &Transaction) -> Option<DropReason> {
         use InvalidTransaction as I;
-        match refusal {
+        match rejection {
             Refusal::Panicked | Refusal::Overdue | Refusal::Failed(_) => Some(DropReason::Poison),
             Refusal::Gas { .. } if tx.gas_limit() <= self.gas_limit_max => None,
             Refusal::Invalid(

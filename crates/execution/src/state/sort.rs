@@ -10,8 +10,8 @@ pub(super) fn sort(accounts: &mut Vec<AccountDiff>) {
     let long = accounts.iter_mut().filter(is_long);
     let mut long: Vec<_> = long.map(|a| (a.address, std::mem::take(&mut a.storage))).collect();
     let mut sort_others = || {
-        let order = |a: &AccountDiff, b: &AccountDiff| a.address.cmp(&b.address);
-        sort_by_words(accounts, |account| first_word(account.address), order, move_out);
+        let compare = |a: &AccountDiff, b: &AccountDiff| a.address.cmp(&b.address);
+        sort_by_words(accounts, |account| first_word(account.address), compare, move_out);
         accounts.iter_mut().for_each(|account| sort_slots(&mut account.storage));
     };
     if long.is_empty() {
@@ -19,8 +19,8 @@ pub(super) fn sort(accounts: &mut Vec<AccountDiff>) {
     }
     rayon::join(sort_others, || long.iter_mut().for_each(|(_, storage)| sort_slots(storage)));
     for (address, storage) in long {
-        let at = accounts.binary_search_by(|account| account.address.cmp(&address));
-        accounts[at.expect("it was there before")].storage = storage;
+        let position = accounts.binary_search_by(|account| account.address.cmp(&address));
+        accounts[position.expect("it was there before")].storage = storage;
     }
 }
 
@@ -46,16 +46,16 @@ fn first_word(address: Address) -> u64 {
     u64::from_be_bytes(*address.first_chunk().expect("an address is longer"))
 }
 
-/// Sorts large items by their first word, and by `order` where that is equal. Each item is moved
-/// once, by `take`.
+/// Sorts large items by the first 64 bits of their key, and by `compare` where those are equal.
+/// Each item is moved once, by `take`.
 fn sort_by_words<T>(
     items: &mut Vec<T>,
     word: impl Fn(&T) -> u64,
-    order: impl Fn(&T, &T) -> Ordering,
+    compare: impl Fn(&T, &T) -> Ordering,
     take: impl Fn(&mut T) -> T,
 ) {
     if items.len() <= LEN_SORTED_DIRECTLY {
-        return items.sort_unstable_by(order);
+        return items.sort_unstable_by(compare);
     }
     let words = items.iter().map(word).zip(0..).collect();
     // Addresses and hashes are evenly distributed: with as many buckets as items, few items share
@@ -63,14 +63,15 @@ fn sort_by_words<T>(
     let bits = items.len().ilog2() + 1;
     let bucket = |word: u64| (word >> (u64::BITS - bits)) as usize;
     let mut sorted = bucket_sort(words, bucket, 1 << bits);
-    for near in sorted.chunk_by_mut(|a, b| bucket(a.0) == bucket(b.0)) {
-        near.sort_unstable_by(|a, b| a.0.cmp(&b.0).then_with(|| order(&items[a.1], &items[b.1])));
+    for same_bucket in sorted.chunk_by_mut(|a, b| bucket(a.0) == bucket(b.0)) {
+        same_bucket
+            .sort_unstable_by(|a, b| a.0.cmp(&b.0).then_with(|| compare(&items[a.1], &items[b.1])));
     }
     // Collect into a new list, so that the processor can fetch several items at once.
-    *items = sorted.into_iter().map(|(_, at)| take(&mut items[at])).collect();
+    *items = sorted.into_iter().map(|(_, position)| take(&mut items[position])).collect();
 }
 
-/// Sorts words, each with its position, by bucket.
+/// Sorts 64-bit key prefixes, each paired with its item's position, by bucket.
 fn bucket_sort(
     words: Vec<(u64, usize)>,
     bucket: impl Fn(u64) -> usize,
@@ -84,10 +85,10 @@ fn bucket_sort(
         before = *end;
     }
     let mut sorted = vec![(0, 0); words.len()];
-    for (word, at) in words {
+    for (word, position) in words {
         let end = &mut ends[bucket(word)];
         *end -= 1;
-        sorted[*end] = (word, at);
+        sorted[*end] = (word, position);
     }
     sorted
 }

@@ -1,5 +1,5 @@
-//! Blocks of Amsterdam: gas and logs, and their access lists, which equal those of revm's own
-//! builder.
+//! Tests Amsterdam blocks: their gas, their logs, and their block access lists (BALs), which must
+//! equal those of revm's own builder.
 
 use crate::{
     chain::{Chain, FEE_RECIPIENT, call, from, rules_of, user},
@@ -29,26 +29,26 @@ use rand::{SeedableRng, rngs::SmallRng};
 use revm::database::{State, WrapDatabaseRef};
 use std::borrow::Cow;
 
-/// Logs ether that moves (EIP-7708).
+/// The system address that emits a log for each value transfer (EIP-7708).
 const SYSTEM: Address = address!("fffffffffffffffffffffffffffffffffffffffe");
 const TRANSFER: B256 = b256!("ddf252ad1be2c89b69c2b068fc378daa952ba7f163c4a11628f55a4df523b3ef");
 
-/// Compares the list with revm's, and execution by the list with execution without it.
+/// Compares the block's BAL with revm's, and BAL-driven execution with serial execution.
 pub(crate) fn check(input: &BlockInput<'_>, parent: &MemoryState) {
     let block = serially(input, parent);
-    let list = decoded(&block.access_list);
-    validate_block_access_list(&list, input.transactions.len()).unwrap();
-    same(&list, &oracle(input, parent));
-    let by_list = execute_listed(input, parent, &list, None).unwrap();
+    let bal = decoded(&block.access_list);
+    validate_block_access_list(&bal, input.transactions.len()).unwrap();
+    same(&bal, &oracle(input, parent));
+    let by_bal = execute_listed(input, parent, &bal, None).unwrap();
     let comparable = |block| without_wipes(block, parent);
-    assert_eq!(by_list.map(comparable), Some(comparable(block)));
+    assert_eq!(by_bal.map(comparable), Some(comparable(block)));
 }
 
 fn decoded(access_list: &Option<Bytes>) -> BlockAccessList {
     BlockAccessList::decode(&mut access_list.as_ref().unwrap().as_ref()).unwrap()
 }
 
-/// The list by alloy's executor and revm's builder.
+/// Builds the reference BAL with alloy's executor and revm's builder.
 pub(crate) fn oracle(input: &BlockInput<'_>, parent: &MemoryState) -> BlockAccessList {
     let BlockInput { spec, header, transactions, ommers, withdrawals } = *input;
     // BLOCKHASH of the parent is the header's for us, and the state's for revm.
@@ -80,10 +80,10 @@ pub(crate) fn oracle(input: &BlockInput<'_>, parent: &MemoryState) -> BlockAcces
     evm.into_db().take_built_alloy_bal().unwrap()
 }
 
-/// Names the account where lists differ.
+/// Asserts that two BALs are equal, and names the first account that differs.
 pub(crate) fn same(got: &BlockAccessList, expected: &BlockAccessList) {
-    let addresses = |list: &BlockAccessList| -> Vec<Address> {
-        list.iter().map(|account| account.address).collect()
+    let addresses = |bal: &BlockAccessList| -> Vec<Address> {
+        bal.iter().map(|account| account.address).collect()
     };
     for (got, expected) in got.iter().zip(expected) {
         assert_eq!(got, expected, "account {}", expected.address);
@@ -91,9 +91,9 @@ pub(crate) fn same(got: &BlockAccessList, expected: &BlockAccessList) {
     assert_eq!(addresses(got), addresses(expected));
 }
 
-/// Removes wipes of storage that the parent does not have. A creation where there was nothing but
-/// ether makes one, also if the contract destroys itself at once and leaves the account as it was.
-/// The list does not show that.
+/// Removes wipes of storage that the parent does not have. Creating a contract at an address that
+/// holds only ether records a wipe, even if the contract self-destructs at once and leaves the
+/// account unchanged. The BAL does not show such a wipe.
 fn without_wipes(mut block: ExecutedBlock, parent: &MemoryState) -> ExecutedBlock {
     block.diff.accounts.retain_mut(|account| {
         account.storage_wiped &= parent.has_storage(account.address).unwrap();
@@ -142,36 +142,36 @@ fn incorrect_block_access_list_is_not_used_for_execution() {
     let transactions = (1..5).map(|n| from(user(n), call(0, user(n + 1), 3)));
     let block = chain.build(&transactions.collect::<Vec<_>>());
     let input = chain.input(&block);
-    let list = decoded(&block.access_list);
-    let of = |list: &mut BlockAccessList, address| {
-        list.iter().position(|account| account.address == address).unwrap()
+    let bal = decoded(&block.access_list);
+    let find_account = |bal: &mut BlockAccessList, address| {
+        bal.iter().position(|account| account.address == address).unwrap()
     };
     let mistakes: [&dyn Fn(&mut BlockAccessList); 6] = [
-        &|list| list.clear(),
-        &|list| drop(list.pop()),
-        &|list| list.push(AccountChanges::new(Address::repeat_byte(0xff))),
-        &|list| {
-            let at = of(list, user(2));
-            list[at].balance_changes[0].post_balance += U256::from(1);
+        &|bal| bal.clear(),
+        &|bal| drop(bal.pop()),
+        &|bal| bal.push(AccountChanges::new(Address::repeat_byte(0xff))),
+        &|bal| {
+            let at = find_account(bal, user(2));
+            bal[at].balance_changes[0].post_balance += U256::from(1);
         },
-        &|list| {
-            let at = of(list, FEE_RECIPIENT);
-            let last = list[at].balance_changes.last().unwrap().post_balance;
+        &|bal| {
+            let at = find_account(bal, FEE_RECIPIENT);
+            let last = bal[at].balance_changes.last().unwrap().post_balance;
             // Nothing changes there.
-            list[at].balance_changes.push(BalanceChange::new(BlockAccessIndex::new(5), last));
+            bal[at].balance_changes.push(BalanceChange::new(BlockAccessIndex::new(5), last));
         },
-        &|list| {
-            let slots = list.iter_mut().flat_map(|account| &mut account.storage_changes);
+        &|bal| {
+            let slots = bal.iter_mut().flat_map(|account| &mut account.storage_changes);
             let slot = slots.last().unwrap();
             slot.changes[0] = StorageChange::new(BlockAccessIndex::new(0), U256::from(99));
         },
     ];
     for (index, mistake) in mistakes.into_iter().enumerate() {
-        let mut wrong = list.clone();
+        let mut wrong = bal.clone();
         mistake(&mut wrong);
         assert_eq!(execute_listed(&input, &parent, &wrong, None).unwrap(), None, "{index}");
     }
-    assert!(execute_listed(&input, &parent, &list, None).unwrap().is_some());
+    assert!(execute_listed(&input, &parent, &bal, None).unwrap().is_some());
 }
 
 #[test]
@@ -188,17 +188,17 @@ fn block_access_list_attributes_credits_to_their_transaction() {
     let input = chain.input(&block);
     parallel_tests::check(&mut SmallRng::seed_from_u64(1), &input, &parent);
     check(&input, &parent);
-    let list = decoded(&block.access_list);
-    let of = |address| list.iter().find(|account| account.address == address).unwrap();
-    let paid = &of(user(50)).balance_changes;
+    let bal = decoded(&block.access_list);
+    let find_account = |address| bal.iter().find(|account| account.address == address).unwrap();
+    let paid = &find_account(user(50)).balance_changes;
     let before = parent.accounts[&user(50)].balance;
     assert_eq!(paid.len(), 39);
     for (n, change) in paid.iter().enumerate() {
         assert_eq!(change.block_access_index.get(), 2 * n as u64 + 1);
         assert_eq!(change.post_balance, before + U256::from(7 * (n + 1)));
     }
-    assert_eq!(of(FEE_RECIPIENT).balance_changes.len(), 78, "each transaction tips");
-    let slot = &of(counter).storage_changes[0];
+    assert_eq!(find_account(FEE_RECIPIENT).balance_changes.len(), 78, "each transaction tips");
+    let slot = &find_account(counter).storage_changes[0];
     let counts: Vec<u64> = slot.changes.iter().map(|change| change.new_value.to()).collect();
     assert_eq!(counts, (1..40).collect::<Vec<_>>());
 }
@@ -248,8 +248,8 @@ fn incomplete_block_access_list_falls_back_to_normal_execution() {
         let parent = chain.state.clone();
         let block = chain.build(&[from(user(1), tx)]);
         assert!(!chain.state.has_storage(old).unwrap(), "{name}");
-        let list = decoded(&block.access_list);
-        let by_list = execute_listed(&chain.input(&block), &parent, &list, None).unwrap();
-        assert!(by_list.is_none(), "{name}");
+        let bal = decoded(&block.access_list);
+        let by_bal = execute_listed(&chain.input(&block), &parent, &bal, None).unwrap();
+        assert!(by_bal.is_none(), "{name}");
     }
 }

@@ -54,7 +54,7 @@ fn run(test: &BlockTest, engine: Engine) -> Result<usize, String> {
     Ok(count)
 }
 
-/// A diff is sorted and names nothing that did not change.
+/// Asserts that a diff is sorted and contains only actual changes.
 fn check_net(parent: &MemoryState, diff: &StateDiff) {
     diff.assert_sorted();
     for account in &diff.accounts {
@@ -95,7 +95,7 @@ fn conflict_heavy_blocks_produce_the_expected_state_roots() {
     check("conflict-blocks.tar.zst", 47, |input, parent, expected| {
         parallel_tests::check(&mut SmallRng::seed_from_u64(1), input, parent);
         for (members, threads) in [(0, 1), (0, 2), (0, 4), (4, 1), (4, 2), (4, 4)] {
-            compare(input, parent, expected, (members, threads))?;
+            compare(input, parent, expected, members, threads)?;
         }
         Ok(())
     });
@@ -106,7 +106,7 @@ fn execution_spec_tests_produce_the_expected_state_roots() {
     check("eest-blockchain.tar.zst", 16_000, |input, parent, expected| {
         // Most blocks are too short for threads, but not for outcomes of other members.
         for members in [0, 1, 2] {
-            compare(input, parent, expected, (members, 2))?;
+            compare(input, parent, expected, members, 2)?;
         }
         Ok(())
     });
@@ -117,7 +117,8 @@ fn compare(
     input: &BlockInput<'_>,
     parent: &MemoryState,
     expected: &ExecutedBlock,
-    (members, threads): (usize, usize),
+    members: usize,
+    threads: usize,
 ) -> Result<(), String> {
     let outcomes = if members == 0 { Vec::new() } else { dealt(input, parent, members) };
     let result = execute(input, parent, with_outcomes(threads, outcomes));

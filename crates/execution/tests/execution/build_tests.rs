@@ -402,7 +402,7 @@ fn random_transfer(
     from(sender, legacy)
 }
 
-/// Panics where one account is read, as a fault in the EVM would.
+/// A state that panics when one particular account is read, to simulate a bug in the EVM.
 pub(crate) struct Trap(pub(crate) MemoryState);
 
 pub(crate) const TRAPPED: Address = address!("00000000000000000000000000000000deadbeef");
@@ -451,7 +451,7 @@ fn panicking_transaction_is_dropped_without_side_effects() {
     assert_eq!(built.diff, without.diff);
 }
 
-/// A store that fails at every account but the users'.
+/// A state that fails to read the history contract and the test contract.
 struct Broken(MemoryState);
 
 impl StateReader for Broken {

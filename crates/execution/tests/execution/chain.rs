@@ -30,7 +30,7 @@ pub(crate) const FEE_RECIPIENT: Address = address!("0000000000000000000000000000
 pub(crate) const GWEI: u128 = 1_000_000_000;
 pub(crate) const ETHER: u128 = 1_000_000_000_000_000_000;
 
-/// A state and the block that it belongs to.
+/// An in-memory test chain: its rules, its head and the state at the head.
 #[derive(Clone)]
 pub(crate) struct Chain {
     pub(crate) spec: ChainSpec,
@@ -38,9 +38,9 @@ pub(crate) struct Chain {
     pub(crate) head: Sealed<Header>,
 }
 
-/// The rules of a fork, by the suites' name, from the genesis on.
-pub(crate) fn rules_of(fork: &str) -> ChainSpec {
-    ChainSpec::new(&network(fork, CHAIN_ID).unwrap()).unwrap()
+/// Returns a chain spec in which a hardfork, named as in the test suites, is active from genesis.
+pub(crate) fn rules_of(hardfork: &str) -> ChainSpec {
+    ChainSpec::new(&network(hardfork, CHAIN_ID).unwrap()).unwrap()
 }
 
 /// The rules of Osaka from the genesis on.
@@ -59,13 +59,15 @@ pub(crate) fn shanghai() -> ChainSpec {
     rules_of("Shanghai")
 }
 
-/// The account of a number: `user(1)` is a sender with funds on a new [`Chain`], up to `user(99)`.
+/// Returns the address of a numbered test user: `user(1)` is a sender with funds on a new
+/// [`Chain`], up to `user(99)`.
 pub(crate) fn user(number: u64) -> Address {
     Address::from_word(keccak256(number.to_be_bytes()))
 }
 
 impl Chain {
-    /// Users with 1,000 ether each, the system contracts, and a genesis of 30 million gas.
+    /// Creates a chain with the system contracts, users with 1,000 ether each, and a gas limit of
+    /// 30 million.
     pub(crate) fn new(spec: ChainSpec) -> Self {
         let london = spec.is_london_active_at_block(0);
         let header = Header {
@@ -151,7 +153,7 @@ impl Chain {
         built
     }
 
-    /// A block without withdrawals, to be run again.
+    /// Returns the input for executing a built block again, without withdrawals.
     pub(crate) fn input<'a>(&'a self, block: &'a BuiltBlock) -> BlockInput<'a> {
         BlockInput {
             spec: &self.spec,
@@ -182,7 +184,7 @@ pub(crate) fn call(nonce: u64, to: Address, value: u128) -> TxEip1559 {
     }
 }
 
-/// A transaction with its sender. Nothing here looks at signatures.
+/// Attaches a sender and a dummy signature to a transaction. Execution does not check signatures.
 pub(crate) fn from<T>(sender: Address, tx: T) -> Transaction
 where
     T: SignableTransaction<Signature>,
@@ -192,7 +194,7 @@ where
     Arc::new(Recovered::new_unchecked(TxEnvelope::from(signed), sender))
 }
 
-/// State root by alloy-trie, from nothing but the flat state.
+/// Computes the state root from scratch with alloy-trie.
 pub(crate) fn state_root(state: &MemoryState) -> B256 {
     let storage: AddressMap<B256> = state
         .storage

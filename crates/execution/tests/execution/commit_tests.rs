@@ -1,4 +1,4 @@
-//! Blocks of remote outcomes in which something goes wrong.
+//! Tests the commit of remote outcomes when a transaction or a state read fails.
 
 use crate::{
     build_tests::{TRAPPED, Trap},
@@ -16,12 +16,12 @@ use blockraft_primitives::{
 };
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Adds one to the caller's slot.
+/// Returns the address of the contract that adds one to the caller's slot.
 fn own_counter() -> Address {
     CONTRACTS[COUNTER + 1].0
 }
 
-/// Independent calls by this number of users.
+/// Returns non-conflicting calls by `count` different users.
 fn independent(count: u64) -> Vec<Transaction> {
     (1..=count).map(|n| from(user(n), call(0, own_counter(), 0))).collect()
 }
@@ -43,7 +43,8 @@ fn check_build<S: StateReader>(
     chain: &Chain,
     state: &S,
     candidates: &[Transaction],
-    (first, kept): (usize, usize),
+    first: usize,
+    kept: usize,
 ) -> (Vec<usize>, Vec<(usize, DropReason)>) {
     let spec = &chain.spec;
     let parent = &chain.head;
@@ -93,7 +94,7 @@ fn panicking_transaction_is_dropped_during_parallel_commit() {
     candidates.insert(10, from(user(90), call(0, trapping, 0)));
     candidates.insert(20, from(user(90), call(1, own_counter(), 0)));
     let trap = Trap(chain.state.clone());
-    let left_out = check_build(&chain, &trap, &candidates, (30, 60));
+    let left_out = check_build(&chain, &trap, &candidates, 30, 60);
     assert_eq!(left_out, (vec![20], vec![(10, DropReason::Poison)]));
 }
 
@@ -105,17 +106,17 @@ fn remote_execution_result_that_assumed_too_high_a_sender_balance_is_invalidated
     let late = user(70);
     let early = user(71);
     chain.fund(payer, 400);
-    let asks = |sender| from(sender, call(0, payer, 0));
+    let claim = |sender| from(sender, call(0, payer, 0));
     // The late sender's whole balance, assuming that it receives the 400 wei.
-    let mut alone = chain.clone();
-    alone.build(&[asks(late)]);
+    let mut late_only = chain.clone();
+    late_only.build(&[claim(late)]);
     let fee = 21_000 * 10 * GWEI;
-    let wei = alone.account(late).balance.to::<u128>() - fee;
+    let wei = late_only.account(late).balance.to::<u128>() - fee;
     let spends = TxEip1559 { gas_limit: 21_000, ..call(1, user(80), wei) };
-    let mut candidates = vec![asks(early), asks(late), from(late, spends)];
+    let mut candidates = vec![claim(early), claim(late), from(late, spends)];
     candidates.extend(independent(60));
     // The second caller's outcome was computed on the state after the first.
-    assert_eq!(check_build(&chain, &chain.state, &candidates, (1, 61)), (vec![2], vec![]));
+    assert_eq!(check_build(&chain, &chain.state, &candidates, 1, 61), (vec![2], vec![]));
 
     let parent = chain.clone();
     let without = [&candidates[..2], &candidates[3..]].concat();
@@ -134,7 +135,7 @@ fn remotely_executed_transaction_exceeding_block_gas_is_reported() {
     check_error(&parent, &small, &transactions, 30);
 }
 
-/// A state that cannot be read once.
+/// A state in which exactly one read, chosen by its index, fails.
 struct FailsOnce<'a> {
     state: &'a MemoryState,
     reads: AtomicUsize,

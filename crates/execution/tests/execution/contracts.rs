@@ -4,7 +4,8 @@ use crate::chain::{Chain, ETHER, FEE_RECIPIENT};
 use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{Address, Bytes, U256, address, bytes};
 
-/// Code, and what it does. An argument is the first word of the call's data.
+/// The address and code of each test contract. A contract's argument is the first word of its
+/// calldata.
 pub(crate) const CONTRACTS: [(Address, Bytes); 21] = [
     // Adds one to slot 0: hot.
     (address!("0000000000000000000000000000000000c00001"), bytes!("5f546001015f5500")),
@@ -99,7 +100,7 @@ pub(crate) const CHILD_CREATION_CODE: Bytes = bytes!("6133ff6000526002601ef3");
 /// The creation code that [`CONTRACTS`] runs at [`EMPTY_FACTORY`].
 pub(crate) const EMPTY_CREATION_CODE: Bytes = bytes!("3031600116600957005b60006000fd");
 
-/// Deploys the contracts, rewriting their code for the chain's fork if necessary.
+/// Deploys the contracts, rewriting their code for the chain's hardfork if necessary.
 pub(crate) fn deploy(chain: &mut Chain) {
     let shanghai = chain.spec.is_shanghai_active_at_timestamp(chain.head.timestamp);
     for (address, code) in &CONTRACTS {
@@ -112,8 +113,8 @@ pub(crate) fn deploy(chain: &mut Chain) {
     chain.fund(FEE_RECIPIENT, 10 * ETHER);
 }
 
-/// Rewrites `code` for forks before Shanghai, replacing `PUSH0` with `PUSH1 0`. Shifting offsets is
-/// safe because these contracts jump only to their beginning.
+/// Rewrites `code` for hardforks before Shanghai, replacing `PUSH0` with `PUSH1 0`. Shifting
+/// offsets is safe because these contracts jump only to their beginning.
 fn without_push0(code: &[u8]) -> Bytes {
     let mut out = Vec::with_capacity(code.len());
     let mut at = 0;

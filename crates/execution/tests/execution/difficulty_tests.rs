@@ -7,15 +7,15 @@ use blockraft_primitives::{ChainSpec, network};
 use blockraft_validation::next_difficulty;
 use serde_json::{Map, Value};
 
-/// Checks the points of one file; returns how many there were.
+/// Checks the test cases of one file, and returns their number.
 fn check(file: &Map<String, Value>) -> usize {
     let tests = file.values().flat_map(|test| test.as_object().unwrap());
     let mut count = 0;
-    for (fork, points) in tests.filter(|(name, _)| *name != "_info") {
-        let spec = ChainSpec::new(&network(fork, 1).unwrap()).unwrap();
-        for (name, point) in points.as_object().unwrap() {
-            let number = |field: &str| -> U256 { point[field].as_str().unwrap().parse().unwrap() };
-            let ommers = point.get("parentUncles").and_then(Value::as_str).unwrap_or("0x00");
+    for (hardfork, cases) in tests.filter(|(name, _)| *name != "_info") {
+        let spec = ChainSpec::new(&network(hardfork, 1).unwrap()).unwrap();
+        for (name, case) in cases.as_object().unwrap() {
+            let number = |field: &str| -> U256 { case[field].as_str().unwrap().parse().unwrap() };
+            let ommers = case.get("parentUncles").and_then(Value::as_str).unwrap_or("0x00");
             let empty = Header::default().ommers_hash;
             let has_ommers =
                 !matches!(ommers, "0x00" | "0x0") && ommers.parse::<B256>().ok() != Some(empty);
@@ -27,7 +27,7 @@ fn check(file: &Map<String, Value>) -> usize {
                 ..Default::default()
             };
             let got = next_difficulty(&spec, &parent, number("currentTimestamp").to());
-            assert_eq!(got, number("currentDifficulty"), "{fork} {name}");
+            assert_eq!(got, number("currentDifficulty"), "{hardfork} {name}");
             count += 1;
         }
     }

@@ -37,7 +37,7 @@ pub(crate) fn spec_of(test: &BlockTest) -> ChainSpec {
     ChainSpec::new(&config).expect("the suites' forks are in order")
 }
 
-/// The genesis state.
+/// Returns a test's genesis state.
 pub(crate) fn state_of(test: &BlockTest) -> MemoryState {
     let mut state = MemoryState::default();
     for (address, pre) in &test.pre {
@@ -54,7 +54,7 @@ pub(crate) fn state_of(test: &BlockTest) -> MemoryState {
     state
 }
 
-/// The block with its senders; `None` where it is no block at all.
+/// Decodes a test block and recovers its senders. Returns `None` if either step fails.
 pub(crate) fn decode(block: &TestBlock) -> Option<(Block<TxEnvelope>, Vec<Transaction>)> {
     let block = Block::<TxEnvelope>::decode(&mut block.rlp.as_ref()).ok()?;
     let transactions = block

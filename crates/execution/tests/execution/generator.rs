@@ -37,11 +37,11 @@ pub(crate) enum Family {
     FeeRecipient,
     /// Transactions read balances that others credit.
     Balances,
-    /// One hot counter.
+    /// Calls of a few contracts with one heavily contended slot or balance.
     Hot,
-    /// One token, some holders hot.
+    /// Transfers of one token, mostly among a few holders.
     Token,
-    /// One pool.
+    /// Swaps in one constant-product pool.
     Pool,
     /// Calls into contracts that others call, plain and delegated.
     Nested,
@@ -158,12 +158,12 @@ impl<'a> Generator<'a> {
         }
     }
 
-    /// A call of one of the contracts, or something else as often.
+    /// Adds a call of one of the contracts, or runs `other`, with equal probability.
     fn one_of(&mut self, contracts: &[usize], other: fn(&mut Self)) {
         if self.rng.random_bool(0.5) { self.calls(contracts) } else { other(self) }
     }
 
-    /// One of 1 to 30, half of the time one of the first four.
+    /// Returns a user number from 1 to 30; half of the time it is one of the first four.
     fn ranked(&mut self) -> u64 {
         let x: f64 = self.rng.random();
         30_f64.powf(x * x) as u64
@@ -239,10 +239,12 @@ impl<'a> Generator<'a> {
         }]);
         let number = self.chain.head.number + 1;
         let spec = &self.chain.spec;
-        let kinds = match () {
-            () if spec.is_london_active_at_block(number) => 6,
-            () if spec.is_berlin_active_at_block(number) => 2,
-            () => 1,
+        let kinds = if spec.is_london_active_at_block(number) {
+            6
+        } else if spec.is_berlin_active_at_block(number) {
+            2
+        } else {
+            1
         };
         let tx = match self.rng.random_range(0..kinds) {
             0 => from(
@@ -408,7 +410,8 @@ impl<'a> Generator<'a> {
         B256::with_last_byte(self.rng.random_range(0..4))
     }
 
-    /// A contract without code is created, or its address paid, which decides whether it can be.
+    /// Adds the creation of a contract without code, or a payment to its address, whose balance
+    /// decides whether the creation succeeds.
     fn empty_creation(&mut self) {
         let sender = self.someone();
         let salt = self.salt();

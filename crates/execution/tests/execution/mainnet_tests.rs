@@ -15,7 +15,7 @@ const PACK: &str = "mainnet-blocks.tar.zst";
 
 const SPURIOUS_DRAGON: u64 = 2_675_000;
 
-/// The two files of a block, in whatever order.
+/// One of the two fixture files of a mainnet block: the block itself, or its pre-state.
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum File {

@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 /// Adds one to the caller's slot.
 const COUNTER: Address = address!("0000000000000000000000000000000000c00002");
 const ENDLESS: Address = address!("0000000000000000000000000000000000d00001");
-/// In a loop: asks for the hash of the grandparent and forgets it.
+/// Code that reads the grandparent's block hash in an endless loop.
 const ENDLESS_CODE: Bytes = bytes!("5b6002430340505f56");
 
 /// Returns a block of many calls to the counter, with `special` among them.

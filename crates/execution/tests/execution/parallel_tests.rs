@@ -22,12 +22,12 @@ use std::{
     sync::atomic::{AtomicU64, Ordering},
 };
 
-/// Blocks that the test builds; `BLOCKRAFT_CONFLICT_BLOCKS` asks for more.
+/// Returns the number of blocks to generate, which `BLOCKRAFT_CONFLICT_BLOCKS` overrides.
 fn block_count() -> usize {
     std::env::var("BLOCKRAFT_CONFLICT_BLOCKS").map_or(300, |count| count.parse().unwrap())
 }
 
-/// Seeds of the test; `BLOCKRAFT_CONFLICT_SEED` asks for one alone.
+/// Returns the seeds to test. `BLOCKRAFT_CONFLICT_SEED` selects a single one.
 fn seeds() -> std::ops::Range<u64> {
     match std::env::var("BLOCKRAFT_CONFLICT_SEED") {
         Ok(seed) => {
@@ -41,8 +41,8 @@ fn seeds() -> std::ops::Range<u64> {
 /// Number of consecutive blocks generated from one seed.
 const BLOCKS_PER_SEED: u64 = 5;
 
-/// The forks to test, with recent ones repeated. Their number is coprime to the number of families,
-/// so consecutive seeds cover every pair.
+/// The hardforks to test, with recent ones repeated. Their number is coprime to the number of
+/// families, so consecutive seeds cover every pair.
 const FORKS: [&str; 20] = [
     "Osaka",
     "Amsterdam",
@@ -66,7 +66,7 @@ const FORKS: [&str; 20] = [
     "Frontier",
 ];
 
-/// Outcomes of a share without options.
+/// Executes the transactions at `indices` as a remote member would, with default options.
 pub(crate) fn share<S: StateReader>(
     input: &BlockInput<'_>,
     state: S,
@@ -75,7 +75,7 @@ pub(crate) fn share<S: StateReader>(
     execute_share(input, &state, indices, ExecutionOptions::default()).unwrap()
 }
 
-/// Options with outcomes of other members.
+/// Returns execution options that include outcomes from remote members.
 pub(crate) fn with_outcomes(
     threads: usize,
     remote_outcomes: Vec<(usize, Outcome)>,
@@ -270,13 +270,13 @@ fn generated_conflict_blocks_of_shared_senders_match_serial_execution_on_every_f
     let families =
         [Family::ScarceFunds, Family::ObservedSenders, Family::DelegatedSenders, Family::Nonces];
     let pool = rayon::ThreadPoolBuilder::new().num_threads(4).build().unwrap();
-    for (seed, fork) in (0..).zip(BTreeSet::from(FORKS)) {
+    for (seed, hardfork) in (0..).zip(BTreeSet::from(FORKS)) {
         let mut rng = SmallRng::seed_from_u64(seed);
-        let mut chain = Chain::new(rules_of(fork));
+        let mut chain = Chain::new(rules_of(hardfork));
         deploy(&mut chain);
         for family in families {
-            println!("seed {seed}: {fork}, {family:?}");
-            pool.install(|| check_next(&mut rng, &mut chain, (family, 40), &mut Stats::default()));
+            println!("seed {seed}: {hardfork}, {family:?}");
+            pool.install(|| check_next(&mut rng, &mut chain, family, 40, &mut Stats::default()));
         }
     }
 }
@@ -284,16 +284,16 @@ fn generated_conflict_blocks_of_shared_senders_match_serial_execution_on_every_f
 /// Checks the blocks of one seed.
 fn chain_of(seed: u64, pool: &rayon::ThreadPool, stats: &mut Stats) {
     let mut rng = SmallRng::seed_from_u64(seed);
-    let fork = FORKS[seed as usize % FORKS.len()];
+    let hardfork = FORKS[seed as usize % FORKS.len()];
     let family = FAMILIES[seed as usize % FAMILIES.len()];
-    let mut chain = Chain::new(rules_of(fork));
+    let mut chain = Chain::new(rules_of(hardfork));
     deploy(&mut chain);
     for _ in 0..BLOCKS_PER_SEED {
         let size = rng.random_range(1..120);
         let number = chain.head.number + 1;
-        let check = || check_next(&mut rng, &mut chain, (family, size), stats);
+        let check = || check_next(&mut rng, &mut chain, family, size, stats);
         let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| pool.install(check)));
-        assert!(result.is_ok(), "seed {seed}: {fork}, {family:?}, block {number}");
+        assert!(result.is_ok(), "seed {seed}: {hardfork}, {family:?}, block {number}");
     }
 }
 
@@ -301,7 +301,8 @@ fn chain_of(seed: u64, pool: &rayon::ThreadPool, stats: &mut Stats) {
 fn check_next(
     rng: &mut SmallRng,
     chain: &mut Chain,
-    (family, size): (Family, usize),
+    family: Family,
+    size: usize,
     stats: &mut Stats,
 ) {
     let candidates = Generator::new(rng, chain).transactions(family, size);
@@ -410,10 +411,8 @@ fn invalid_transaction_error_matches_serial_execution() {
             .unwrap_err()
             .to_string();
         for (threads, members) in [(1, 0), (2, 0), (2, 2)] {
-            let outcomes = match members {
-                0 => Vec::new(),
-                _ => shares(&mut rng, &input, &parent, members),
-            };
+            let outcomes =
+                if members == 0 { Vec::new() } else { shares(&mut rng, &input, &parent, members) };
             let got = execute(&input, &parent, with_outcomes(threads, outcomes)).unwrap_err();
             assert_eq!(got.to_string(), expected);
         }
@@ -499,30 +498,30 @@ fn long_dependency_chains_match_serial_execution() {
     deploy(&mut chain);
     let pool = rayon::ThreadPoolBuilder::new().num_threads(4).build().unwrap();
     for family in [Family::Hot, Family::Pool] {
-        pool.install(|| check_next(&mut rng, &mut chain, (family, 300), &mut Stats::default()));
+        pool.install(|| check_next(&mut rng, &mut chain, family, 300, &mut Stats::default()));
     }
 }
 
-/// EIP-7610: an address with storage and nothing else. Called, asked for its code hash, and created
-/// at.
+/// EIP-7610: reads the code hash of an address that has only storage, before and after an attempt
+/// to create a contract there.
 #[test]
 fn contract_creation_fails_at_an_address_with_storage() {
     // Creates an empty contract with salt 0 and notes its address in slot 0.
     let factory = bytes!("5f5f5f5ff55f55");
     // Notes the address's EXTCODEHASH in slot 0.
-    let asks = |address: Address| {
+    let reader_code = |address: Address| {
         let mut code = bytes!("73").to_vec();
         code.extend(address.as_slice());
         code.extend(bytes!("3f5f5500"));
         code
     };
     let creator = user(50);
-    let asker = user(51);
+    let reader = user(51);
     let taken = creator.create2(B256::ZERO, keccak256([]));
     for (balance, taken_by_storage) in [(0, true), (7, true), (7, false)] {
         let mut chain = Chain::new(osaka());
         chain.deploy(creator, factory.clone());
-        chain.deploy(asker, asks(taken));
+        chain.deploy(reader, reader_code(taken));
         if balance > 0 {
             chain.fund(taken, balance);
         }
@@ -531,7 +530,7 @@ fn contract_creation_fails_at_an_address_with_storage() {
             chain.state.storage.entry(taken).or_default().insert(U256::from(1), U256::from(2));
         }
         let parent = chain.state.clone();
-        let calls = [(1, asker), (2, creator), (3, asker)];
+        let calls = [(1, reader), (2, creator), (3, reader)];
         let txs = calls.map(|(from_user, to)| from(user(from_user), call(0, to, 0)));
         let block = chain.build(&txs);
         let input = chain.input(&block);
@@ -542,7 +541,7 @@ fn contract_creation_fails_at_an_address_with_storage() {
             if taken_by_storage { U256::ZERO } else { U256::from_be_bytes(taken.into_word().0) };
         assert_eq!(stored(creator), created);
         let hash = if balance > 0 || !taken_by_storage { KECCAK256_EMPTY } else { B256::ZERO };
-        assert_eq!(stored(asker), U256::from_be_bytes(hash.0));
+        assert_eq!(stored(reader), U256::from_be_bytes(hash.0));
         let kept = U256::from(if taken_by_storage { 2 } else { 0 });
         assert_eq!(chain.state.storage(taken, U256::from(1)).unwrap(), kept);
     }
@@ -552,24 +551,25 @@ fn contract_creation_fails_at_an_address_with_storage() {
 /// receive theirs, and a creation stores it as code.
 #[test]
 fn return_data_reaches_its_callers() {
-    let [brief, long, endless, asker] = [50, 51, 52, 53].map(user);
+    let [brief, long, endless, reader] = [50, 51, 52, 53].map(user);
     let mut chain = Chain::new(osaka());
     // Memory that is there, memory that has to grow, and more of that than the gas pays for.
     chain.deploy(brief, bytes!("5f5f5260205ff3"));
     chain.deploy(long, bytes!("6110005ff3"));
     chain.deploy(endless, bytes!("63ffffffff5ff3"));
     // Notes in slot 0 how much the first one returns.
-    let asks = [&bytes!("5f5f5f5f5f73")[..], brief.as_slice(), &bytes!("5af1503d5f5500")].concat();
-    chain.deploy(asker, asks);
+    let reader_code =
+        [&bytes!("5f5f5f5f5f73")[..], brief.as_slice(), &bytes!("5af1503d5f5500")].concat();
+    chain.deploy(reader, reader_code);
     let parent = chain.state.clone();
-    let calls = [(1, brief), (2, long), (3, endless), (4, asker)];
+    let calls = [(1, brief), (2, long), (3, endless), (4, reader)];
     let mut txs = calls.map(|(n, to)| from(user(n), call(0, to, 0))).to_vec();
     let input = bytes!("60015f5360015ff3");
-    txs.push(from(user(5), TxEip1559 { to: TxKind::Create, input, ..call(0, asker, 0) }));
+    txs.push(from(user(5), TxEip1559 { to: TxKind::Create, input, ..call(0, reader, 0) }));
     let block = chain.build(&txs);
     let succeeded: Vec<bool> = block.receipts.iter().map(|r| r.status.coerce_status()).collect();
     assert_eq!(succeeded, [true, true, false, true, true]);
-    assert_eq!(chain.state.storage(asker, U256::ZERO).unwrap(), U256::from(32));
+    assert_eq!(chain.state.storage(reader, U256::ZERO).unwrap(), U256::from(32));
     assert_eq!(chain.account(user(5).create(0)).code_hash, keccak256([1]));
     check(&mut SmallRng::seed_from_u64(1), &chain.input(&block), &parent);
 }

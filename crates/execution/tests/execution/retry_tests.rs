@@ -73,7 +73,8 @@ fn two_workers_concurrently_reexecute_transactions_with_stale_reads() {
     let input = chain.input(&block);
     // Each transaction ran alone, so all but the first call of each counter are stale.
     let options = with_outcomes(2, dealt(&input, &parent, 30));
-    let (threads, arrived) = Default::default();
+    let threads = Mutex::default();
+    let arrived = Condvar::new();
     let state = Rendezvous { state: &parent, contracts: &contracts, threads, arrived };
     let result = pool().install(|| execute(&input, &state, options)).unwrap();
     assert_eq!((result.block.receipts, result.block.diff), (block.receipts, block.diff));

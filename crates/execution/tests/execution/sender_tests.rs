@@ -22,8 +22,8 @@ const FORKS: [&str; 3] = ["London", "Osaka", "Amsterdam"];
 const FORKS_WITH_DELEGATION: [&str; 2] = ["Prague", "Amsterdam"];
 const IDENTITY: Address = Address::with_last_byte(4);
 
-fn chain_of(fork: &str) -> Chain {
-    let mut chain = Chain::new(rules_of(fork));
+fn chain_of(hardfork: &str) -> Chain {
+    let mut chain = Chain::new(rules_of(hardfork));
     deploy(&mut chain);
     chain.fund(signer(0).address(), ETHER);
     chain
@@ -47,8 +47,9 @@ fn kept(chain: &Chain, candidates: &[Transaction]) -> Vec<usize> {
     kept_with(chain, candidates, candidates.len())
 }
 
-/// Deals the candidates to members, and compares with serial execution: as a block that is built,
-/// and as a payload, which may be invalid. Returns the indices of the outcomes that are kept.
+/// Assigns the candidates to members round-robin, and compares with serial execution: as a block
+/// that is built, and as a payload, which may be invalid. Returns the indices of the outcomes that
+/// are kept.
 fn kept_with(chain: &Chain, candidates: &[Transaction], members: usize) -> Vec<usize> {
     let spec = &chain.spec;
     let state = &chain.state;
@@ -67,25 +68,29 @@ fn kept_with(chain: &Chain, candidates: &[Transaction], members: usize) -> Vec<u
 
 #[test]
 fn transactions_that_share_only_their_sender_are_all_kept() {
-    for fork in FORKS {
+    for hardfork in FORKS {
         for sender in [user(1), FEE_RECIPIENT] {
             let [counter, reverter, payer] = [COUNTER, REVERTER, PAYER].map(|it| CONTRACTS[it].0);
             let txs = [pay(user(2)), pay(counter), pay(reverter), pay(sender), pay(payer)];
-            assert_eq!(kept(&chain_of(fork), &sequence(sender, 0, txs)), [0, 1, 2, 3, 4], "{fork}");
+            assert_eq!(
+                kept(&chain_of(hardfork), &sequence(sender, 0, txs)),
+                [0, 1, 2, 3, 4],
+                "{hardfork}"
+            );
         }
     }
 }
 
 #[test]
 fn payments_to_a_sender_commute_with_its_transactions_and_may_fund_them() {
-    for fork in FORKS {
+    for hardfork in FORKS {
         let unfunded = user(200);
         let txs = [
             sequence(user(1), 0, [pay(user(2)), call(0, unfunded, ETHER)]),
             sequence(user(2), 0, [pay(user(1)), call_with(CONTRACTS[FORWARDER].0, user(1), 3)]),
             sequence(unfunded, 0, [pay(user(1)), pay(user(2))]),
         ];
-        assert_eq!(kept(&chain_of(fork), &txs.concat()), [0, 1, 2, 3, 4, 5], "{fork}");
+        assert_eq!(kept(&chain_of(hardfork), &txs.concat()), [0, 1, 2, 3, 4, 5], "{hardfork}");
     }
 }
 
@@ -100,13 +105,13 @@ fn payments_to_a_new_recipient_conflict_where_they_pay_for_its_creation() {
 fn nonce_gaps_and_repeated_nonces_are_refused_as_in_serial_execution() {
     let rows: [(&[u64], &[usize]); 4] =
         [(&[1], &[]), (&[0, 2], &[0]), (&[0, 0, 1], &[0, 2]), (&[0, 1, 1, 2], &[0, 1, 3])];
-    for fork in FORKS {
+    for hardfork in FORKS {
         for (nonces, expected) in rows {
-            // The first takes the shortcut for transfers.
+            // The first takes the fast path for value transfers.
             for wei in [7, 0] {
                 let tx = |nonce: &u64| from(user(1), call(*nonce, user(2), wei));
                 let txs: Vec<_> = nonces.iter().map(tx).collect();
-                assert_eq!(kept(&chain_of(fork), &txs), expected, "{fork}, {nonces:?}");
+                assert_eq!(kept(&chain_of(hardfork), &txs), expected, "{hardfork}, {nonces:?}");
             }
         }
     }
@@ -114,8 +119,8 @@ fn nonce_gaps_and_repeated_nonces_are_refused_as_in_serial_execution() {
 
 #[test]
 fn sender_must_afford_its_value_gas_and_blob_gas_at_their_fee_caps() {
-    for fork in FORKS_WITH_DELEGATION {
-        let chain = chain_of(fork);
+    for hardfork in FORKS_WITH_DELEGATION {
+        let chain = chain_of(hardfork);
         let first = from(user(1), call(0, user(2), ETHER));
         let mut after = chain.clone();
         after.build(std::slice::from_ref(&first));
@@ -132,7 +137,11 @@ fn sender_must_afford_its_value_gas_and_blob_gas_at_their_fee_caps() {
                 max_fee_per_blob_gas: GWEI,
                 ..Default::default()
             };
-            assert_eq!(kept(&chain, &[first.clone(), from(user(1), second)]), expected, "{fork}");
+            assert_eq!(
+                kept(&chain, &[first.clone(), from(user(1), second)]),
+                expected,
+                "{hardfork}"
+            );
         }
         for sender in [user(1), user(200)] {
             assert_eq!(kept(&chain, &[from(sender, call(0, user(2), 2_000 * ETHER))]), [0; 0]);
@@ -143,8 +152,8 @@ fn sender_must_afford_its_value_gas_and_blob_gas_at_their_fee_caps() {
 #[test]
 fn credit_by_a_transaction_that_is_left_out_does_not_reach_the_block() {
     let txs = [from(user(1), call(1, user(2), 7)), from(user(2), pay(user(3)))];
-    for fork in FORKS {
-        assert_eq!(kept_with(&chain_of(fork), &txs, 1), [1], "{fork}");
+    for hardfork in FORKS {
+        assert_eq!(kept_with(&chain_of(hardfork), &txs, 1), [1], "{hardfork}");
     }
 }
 
@@ -163,10 +172,10 @@ fn assumed_funds_cannot_overflow_the_balance_of_a_recipient() {
 fn reading_the_senders_balance_or_creating_a_contract_makes_its_read_exact() {
     let reads = call_with(CONTRACTS[BALANCE_READER].0, user(1), 0);
     let creates = TxEip1559 { to: TxKind::Create, ..pay(user(1)) };
-    for fork in FORKS {
+    for hardfork in FORKS {
         for observer in [&reads, &creates] {
             let txs = sequence(user(1), 0, [pay(user(2)), observer.clone(), pay(user(2))]);
-            assert_eq!(kept(&chain_of(fork), &txs), [0, 2], "{fork}");
+            assert_eq!(kept(&chain_of(hardfork), &txs), [0, 2], "{hardfork}");
         }
     }
 }
@@ -176,12 +185,12 @@ fn delegated_sender_is_read_exactly_if_its_code_observes_the_account() {
     let sender = signer(0).address();
     let rows: [(usize, &[usize]); 4] =
         [(COUNTER, &[0, 1]), (OWN_BALANCE_READER, &[0]), (FORWARDER, &[0]), (FACTORY, &[0])];
-    for fork in FORKS_WITH_DELEGATION {
+    for hardfork in FORKS_WITH_DELEGATION {
         for (delegate, expected) in rows {
-            let mut chain = chain_of(fork);
+            let mut chain = chain_of(hardfork);
             chain.build(&[from(user(5), sponsored(0, authorization(0, CONTRACTS[delegate].0, 0)))]);
             let txs = sequence(sender, 1, [pay(user(2)), call_with(sender, user(3), 5)]);
-            assert_eq!(kept(&chain, &txs), expected, "{fork}, contract {delegate}");
+            assert_eq!(kept(&chain, &txs), expected, "{hardfork}, contract {delegate}");
         }
     }
 }
@@ -189,10 +198,10 @@ fn delegated_sender_is_read_exactly_if_its_code_observes_the_account() {
 #[test]
 fn authorization_that_supplies_the_assumed_nonce_invalidates_the_outcome_by_its_code() {
     let sender = signer(0).address();
-    for fork in FORKS_WITH_DELEGATION {
+    for hardfork in FORKS_WITH_DELEGATION {
         let mut txs = vec![from(user(5), sponsored(0, authorization(0, CONTRACTS[COUNTER].0, 0)))];
         txs.extend(sequence(sender, 1, [call_with(CONTRACTS[FORWARDER].0, sender, 3)]));
-        assert_eq!(kept(&chain_of(fork), &txs), [0], "{fork}");
+        assert_eq!(kept(&chain_of(hardfork), &txs), [0], "{hardfork}");
     }
 }
 
@@ -203,26 +212,26 @@ fn authorities_are_read_exactly_and_their_sponsor_is_not() {
     // The authority's own transaction has used nonce 0, so only an authorization with 1 is valid.
     let rows: [(Address, u8, u64, &[usize]); 3] =
         [(authority, 1, 0, &[0, 1]), (authority, 0, 2, &[0]), (user(5), 0, 1, &[0])];
-    for fork in FORKS_WITH_DELEGATION {
+    for hardfork in FORKS_WITH_DELEGATION {
         for (sponsor, index, nonce, expected) in rows {
             let tx =
                 sponsored(u64::from(sponsor == authority), authorization(index, counter, nonce));
             let txs = [from(authority, pay(user(6))), from(sponsor, tx)];
-            assert_eq!(kept(&chain_of(fork), &txs), expected, "{fork}, {sponsor}, {nonce}");
+            assert_eq!(kept(&chain_of(hardfork), &txs), expected, "{hardfork}, {sponsor}, {nonce}");
         }
     }
 }
 
 #[test]
 fn call_of_a_precompile_only_reads_its_absent_account() {
-    for fork in FORKS {
-        let chain = chain_of(fork);
+    for hardfork in FORKS {
+        let chain = chain_of(hardfork);
         let txs = sequence(user(1), 0, [0, 0, 1, 0].map(|wei| call(0, IDENTITY, wei)));
-        assert_eq!(kept(&chain, &txs), [0, 1, 2], "{fork}");
+        assert_eq!(kept(&chain, &txs), [0, 1, 2], "{hardfork}");
         let block = chain.clone().build(&txs[..1]);
         let input = chain.input(&block);
         let outcomes = share(&input, &chain.state, &[0]);
-        assert_eq!(Vec::from_iter(outcomes[0].1.writes()), [(user(1), None)], "{fork}");
+        assert_eq!(Vec::from_iter(outcomes[0].1.writes()), [(user(1), None)], "{hardfork}");
         let options = ExecutionOptions { record_writes: true, ..ExecutionOptions::threads(1) };
         assert_eq!(execute(&input, &chain.state, options).unwrap().writes, [(0, user(1), None)]);
     }
@@ -241,8 +250,8 @@ fn deletion_of_an_empty_account_that_exists_is_a_write() {
 
 #[test]
 fn legacy_share_assumes_nothing_and_keeps_the_previous_encoding() {
-    for (fork, version) in [("Osaka", 8), ("Amsterdam", 9)] {
-        let chain = chain_of(fork);
+    for (hardfork, version) in [("Osaka", 8), ("Amsterdam", 9)] {
+        let chain = chain_of(hardfork);
         let txs = sequence(
             user(1),
             0,

@@ -1,4 +1,4 @@
-//! A whole member in this process.
+//! Tests that run a whole member in this process.
 
 use super::*;
 use crate::{RpcOptions, RpcRuntime};

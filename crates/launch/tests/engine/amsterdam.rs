@@ -1,4 +1,5 @@
-//! Building across the start of Amsterdam: payloads carry their access list and slot from then on.
+//! Tests payload building across the activation of Amsterdam, after which payloads carry their
+//! block access list and slot number.
 
 use crate::{
     client::{forkchoice_state, valid},
@@ -10,28 +11,38 @@ use serde_json::json;
 #[tokio::test(flavor = "multi_thread")]
 async fn amsterdam_payload_is_built_and_served_with_its_block_access_list() {
     let genesis = genesis_with(&json!({ "amsterdamTime": 24 }));
-    let world = World::start(&genesis, 1).await;
-    let other = World::start(&genesis, 1).await;
-    let builder = world.client(1);
-    let importer = other.client(1);
-    let fees = Address::repeat_byte(0xfe);
+    let builder_cluster = World::start(&genesis, 1).await;
+    let importer_cluster = World::start(&genesis, 1).await;
+    let builder = builder_cluster.client(1);
+    let importer = importer_cluster.client(1);
+    let fee_recipient = Address::repeat_byte(0xfe);
     builder.result("eth_sendRawTransaction", json!([transfer(0, 100)])).await;
-    let last = builder.build(genesis.hash(), attributes(12, fees)).await;
+    let last = builder.build(genesis.hash(), attributes(12, fee_recipient)).await;
     assert_eq!(importer.new_payload(&last).await, valid(last.hash()));
 
     builder.result("eth_sendRawTransaction", json!([transfer(1, 100)])).await;
     let state = forkchoice_state(last.hash(), B256::ZERO, B256::ZERO);
-    let mut asked = attributes(24, fees);
-    assert_eq!(builder.code("engine_forkchoiceUpdatedV3", json!([state, asked])).await, -38005);
-    (asked["slotNumber"], asked["targetGasLimit"]) = (json!("0x7"), json!("0x3938700"));
-    let begun = builder.result("engine_forkchoiceUpdatedV4", json!([state, asked])).await;
-    let built = builder.result("engine_getPayloadV6", json!([begun["payloadId"]])).await;
+    let mut requested_attributes = attributes(24, fee_recipient);
+    assert_eq!(
+        builder.code("engine_forkchoiceUpdatedV3", json!([state, requested_attributes])).await,
+        -38005
+    );
+    requested_attributes["slotNumber"] = json!("0x7");
+    requested_attributes["targetGasLimit"] = json!("0x3938700");
+    let build_started =
+        builder.result("engine_forkchoiceUpdatedV4", json!([state, requested_attributes])).await;
+    let built = builder.result("engine_getPayloadV6", json!([build_started["payloadId"]])).await;
     let payload = &built["executionPayload"];
     assert_eq!(payload["slotNumber"], "0x7");
     assert_eq!(payload["transactions"], json!([transfer(1, 100)]));
 
-    // A node that has not built it executes it by its list.
-    let params = json!([payload, [], asked["parentBeaconBlockRoot"], built["executionRequests"]]);
+    // A node that did not build the payload executes it with its block access list.
+    let params = json!([
+        payload,
+        [],
+        requested_attributes["parentBeaconBlockRoot"],
+        built["executionRequests"]
+    ]);
     let status = importer.result("engine_newPayloadV5", params).await;
     assert_eq!(status["status"], "VALID", "{status}");
     let hash: B256 = serde_json::from_value(payload["blockHash"].clone()).unwrap();
@@ -40,6 +51,6 @@ async fn amsterdam_payload_is_built_and_served_with_its_block_access_list() {
     let lists = [&bodies[0]["blockAccessList"], &bodies[1]["blockAccessList"]];
     assert_eq!(lists, [&json!(null), &payload["blockAccessList"]]);
     assert!(lists[1].is_string());
-    world.stop().await;
-    other.stop().await;
+    builder_cluster.stop().await;
+    importer_cluster.stop().await;
 }

@@ -1,4 +1,5 @@
-//! A node alone under a consensus client: blocks are built, named and made the head.
+//! Tests a single node under a consensus client: building payloads, submitting them and setting the
+//! head.
 
 use crate::{
     client::{forkchoice_state, syncing, valid},
@@ -13,8 +14,8 @@ const FEES: Address = Address::repeat_byte(0xfe);
 #[tokio::test(flavor = "multi_thread")]
 async fn pooled_transactions_are_mined_only_on_consensus_client_request() {
     let genesis = genesis();
-    let world = World::start(&genesis, 1).await;
-    let client = world.client(1);
+    let cluster = World::start(&genesis, 1).await;
+    let client = cluster.client(1);
     for nonce in 0..3 {
         client.result("eth_sendRawTransaction", json!([transfer(nonce, 100)])).await;
     }
@@ -29,30 +30,31 @@ async fn pooled_transactions_are_mined_only_on_consensus_client_request() {
     assert_eq!(client.result("eth_getBalance", json!([BOB, "latest"])).await, "0x12c");
     let pool = client.result("txpool_status", json!([])).await;
     assert_eq!(pool, json!({"pending": "0x0", "queued": "0x0"}));
-    // Said twice, it changes nothing.
+    // Repeating the calls changes nothing.
     assert_eq!(client.new_payload(&built).await, valid(built.hash()));
     assert_eq!(client.set_head(built.hash()).await, valid(built.hash()));
-    world.stop().await;
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn payload_id_is_deterministic_and_its_payload_is_immutable() {
     let genesis = genesis();
-    let world = World::start(&genesis, 1).await;
-    let client = world.client(1);
+    let cluster = World::start(&genesis, 1).await;
+    let client = cluster.client(1);
     let state = forkchoice_state(genesis.hash(), B256::ZERO, B256::ZERO);
-    let begin = |attributes| {
+    let start_build = |attributes| {
         let params = json!([state, attributes]);
         async move { client.result("engine_forkchoiceUpdatedV3", params).await["payloadId"].clone() }
     };
-    let id = begin(attributes(12, FEES)).await;
-    assert_eq!(begin(attributes(12, FEES)).await, id);
-    let other = begin(attributes(12, BOB)).await;
+    let id = start_build(attributes(12, FEES)).await;
+    assert_eq!(start_build(attributes(12, FEES)).await, id);
+    let other = start_build(attributes(12, BOB)).await;
     assert_ne!(other, id);
     let first = client.result("engine_getPayloadV5", json!([id])).await;
     client.result("eth_sendRawTransaction", json!([transfer(0, 100)])).await;
     assert_eq!(client.result("engine_getPayloadV5", json!([id])).await, first);
-    // A transaction that came before the payload is asked for is in it, and pays.
+    // A transaction that arrives before the payload is first requested is included, and adds to the
+    // block value.
     let second = client.result("engine_getPayloadV5", json!([other])).await;
     assert_eq!(second["executionPayload"]["transactions"], json!([transfer(0, 100)]));
     assert_eq!(second["blockValue"], format!("{:#x}", 21_000 * 1_000));
@@ -62,14 +64,14 @@ async fn payload_id_is_deterministic_and_its_payload_is_immutable() {
         assert_eq!(client.code(&method, json!([id])).await, code, "{method}");
     }
     assert_eq!(client.code("engine_getPayloadV5", json!(["0x0123456789abcdef"])).await, -38001);
-    world.stop().await;
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn built_payload_includes_the_blobs_of_its_transactions() {
     let genesis = genesis();
-    let world = World::start(&genesis, 1).await;
-    let client = world.client(1);
+    let cluster = World::start(&genesis, 1).await;
+    let client = cluster.client(1);
     let (raw, blob) = blob_transfer(0);
     let hash = client.result("eth_sendRawTransaction", json!([raw])).await;
     // Resending the transaction returns the same hash.
@@ -94,7 +96,7 @@ async fn built_payload_includes_the_blobs_of_its_transactions() {
     assert_eq!(bundle["proofs"], blobs[0]["proofs"]);
     assert_eq!(bundle["commitments"].as_array().unwrap().len(), 1);
 
-    // In the block the transaction is without its blobs.
+    // The block contains the transaction without its blobs.
     let built = client.build(genesis.hash(), attributes(12, FEES)).await;
     assert_eq!(built.versioned_hashes, [blob]);
     let included = built.payload["transactions"][0].as_str().unwrap();
@@ -105,16 +107,16 @@ async fn built_payload_includes_the_blobs_of_its_transactions() {
     let receipt = client.result("eth_getTransactionReceipt", json!([hash])).await;
     assert_eq!((&receipt["status"], &receipt["blobGasUsed"]), (&json!("0x1"), &json!("0x20000")));
     assert!(client.result("engine_getBlobsV2", json!([[blob]])).await.is_null());
-    // Sent once more, it is known from the chain.
+    // Resending the included transaction still returns its hash.
     assert_eq!(client.result("eth_sendRawTransaction", json!([raw])).await, hash);
-    world.stop().await;
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn payload_attributes_are_validated_after_the_head_is_updated() {
     let genesis = genesis();
-    let world = World::start(&genesis, 1).await;
-    let client = world.client(1);
+    let cluster = World::start(&genesis, 1).await;
+    let client = cluster.client(1);
     let built = client.build(genesis.hash(), attributes(12, FEES)).await;
     let state = forkchoice_state(built.hash(), B256::ZERO, B256::ZERO);
     let late = json!([state, attributes(12, FEES)]);
@@ -126,20 +128,20 @@ async fn payload_attributes_are_validated_after_the_head_is_updated() {
     });
     assert_eq!(client.code("engine_forkchoiceUpdatedV3", json!([state, old])).await, -38003);
     assert_eq!(client.code("engine_forkchoiceUpdatedV2", json!([state, old])).await, -38005);
-    world.stop().await;
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn payload_bodies_include_transactions_and_withdrawals() {
     let genesis = genesis();
-    let world = World::start(&genesis, 1).await;
-    let client = world.client(1);
+    let cluster = World::start(&genesis, 1).await;
+    let client = cluster.client(1);
     client.result("eth_sendRawTransaction", json!([transfer(0, 100)])).await;
     let withdrawal =
         json!({"index": "0x1", "validatorIndex": "0x2", "address": BOB, "amount": "0x3"});
-    let mut paying = attributes(12, FEES);
-    paying["withdrawals"] = json!([withdrawal]);
-    let first = client.build(genesis.hash(), paying).await;
+    let mut with_withdrawal = attributes(12, FEES);
+    with_withdrawal["withdrawals"] = json!([withdrawal]);
+    let first = client.build(genesis.hash(), with_withdrawal).await;
     let second = client.build(first.hash(), attributes(24, FEES)).await;
     assert_eq!(client.new_payload(&first).await, valid(first.hash()));
     assert_eq!(client.set_head(second.hash()).await, valid(second.hash()));
@@ -171,14 +173,14 @@ async fn payload_bodies_include_transactions_and_withdrawals() {
     }
     let many = json!([vec![B256::ZERO; 1025]]);
     assert_eq!(client.code("engine_getPayloadBodiesByHashV1", many).await, -38004);
-    world.stop().await;
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn safe_and_finalized_tags_follow_forkchoice_updates() {
     let genesis = genesis();
-    let world = World::start(&genesis, 1).await;
-    let client = world.client(1);
+    let cluster = World::start(&genesis, 1).await;
+    let client = cluster.client(1);
     assert_eq!(client.block("finalized").await, None);
     let mut hashes = vec![genesis.hash()];
     for number in 1..=3 {
@@ -202,14 +204,14 @@ async fn safe_and_finalized_tags_follow_forkchoice_updates() {
     let updated = client.forkchoice(hashes[0], B256::ZERO, B256::ZERO).await;
     assert_eq!(updated["payloadStatus"]["status"], "VALID");
     assert_eq!(client.block("latest").await, Some((3, hashes[3])));
-    world.stop().await;
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn engine_driven_chain_resumes_after_restart() {
     let genesis = genesis();
-    let mut world = World::start(&genesis, 1).await;
-    let client = world.client(1);
+    let mut cluster = World::start(&genesis, 1).await;
+    let client = cluster.client(1);
     client.result("eth_sendRawTransaction", json!([transfer(0, 100)])).await;
     let first = client.build(genesis.hash(), attributes(12, FEES)).await;
     assert_eq!(client.set_head(first.hash()).await, valid(first.hash()));
@@ -217,10 +219,10 @@ async fn engine_driven_chain_resumes_after_restart() {
     let branch = client.build(first.hash(), attributes(25, FEES)).await;
     assert_eq!(client.set_head(second.hash()).await, valid(second.hash()));
 
-    world.stop_node(1).await;
-    world.start_node(1).await;
-    world.ready(1).await;
-    let client = world.client(1);
+    cluster.stop_node(1).await;
+    cluster.start_node(1).await;
+    cluster.ready(1).await;
+    let client = cluster.client(1);
     assert_eq!(client.head().await, (2, second.hash()));
     // The side branch survives the restart, so the client need not send its payload again.
     assert_eq!(client.set_head(branch.hash()).await, valid(branch.hash()));
@@ -228,23 +230,23 @@ async fn engine_driven_chain_resumes_after_restart() {
     let updated = client.forkchoice(branch.hash(), first.hash(), genesis.hash()).await;
     assert_eq!(updated["payloadStatus"]["status"], "VALID");
 
-    world.stop_node(1).await;
-    world.start_node(1).await;
-    world.ready(1).await;
-    let client = world.client(1);
+    cluster.stop_node(1).await;
+    cluster.start_node(1).await;
+    cluster.ready(1).await;
+    let client = cluster.client(1);
     assert_eq!(client.head().await, (2, branch.hash()));
     assert_eq!(client.result("eth_getBalance", json!([BOB, "latest"])).await, "0x64");
     assert_eq!(client.block("safe").await, Some((1, first.hash())));
     assert_eq!(client.block("finalized").await, Some((0, genesis.hash())));
-    world.stop().await;
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn current_and_upcoming_hardforks_are_reported() {
     let blobs = json!({"target": 10, "max": 15, "baseFeeUpdateFraction": 8_346_193});
     let changes = json!({"bpo1Time": 1000, "blobSchedule": {"bpo1": blobs}});
-    let world = World::start(&genesis_with(&changes), 1).await;
-    let client = world.client(1);
+    let cluster = World::start(&genesis_with(&changes), 1).await;
+    let client = cluster.client(1);
     let before = client.result("eth_config", json!([])).await;
     assert_eq!(
         (&before["current"]["activationTime"], &before["current"]["chainId"]),
@@ -265,7 +267,7 @@ async fn current_and_upcoming_hardforks_are_reported() {
     assert_eq!(client.set_head(first.hash()).await, valid(first.hash()));
     let after = client.result("eth_config", json!([])).await;
     assert_eq!(after, json!({"current": later, "next": null, "last": null}));
-    world.stop().await;
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

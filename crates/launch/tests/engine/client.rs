@@ -12,7 +12,7 @@ use std::{net::SocketAddr, time::SystemTime};
 /// The JWT secret shared by all test nodes and their consensus client.
 pub(crate) const SECRET: JwtSecret = JwtSecret::new([0x5e; 32]);
 
-/// Talks to one node's Engine API.
+/// A minimal consensus client that calls one node's Engine API.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Client(pub(crate) SocketAddr);
 
@@ -26,16 +26,16 @@ impl Client {
         response.await.unwrap().unwrap_or_else(|error| panic!("{method}: {error}"))
     }
 
-    /// A call's result.
+    /// Calls a method that must succeed, and returns its result.
     pub(crate) async fn result(&self, method: &str, params: Value) -> Value {
-        let answer = self.call(method, params).await;
-        answer.get("result").unwrap_or_else(|| panic!("{method}: {answer}")).clone()
+        let response = self.call(method, params).await;
+        response.get("result").unwrap_or_else(|| panic!("{method}: {response}")).clone()
     }
 
-    /// The code of a call's error.
+    /// Calls a method that must fail, and returns its error code.
     pub(crate) async fn code(&self, method: &str, params: Value) -> i64 {
-        let answer = self.call(method, params).await;
-        answer["error"]["code"].as_i64().unwrap_or_else(|| panic!("{method}: {answer}"))
+        let response = self.call(method, params).await;
+        response["error"]["code"].as_i64().unwrap_or_else(|| panic!("{method}: {response}"))
     }
 
     /// Sends a payload and returns its `status` and `latestValidHash`. Only an invalid payload may
@@ -82,12 +82,12 @@ impl Client {
         }
     }
 
-    /// The head's number and hash.
+    /// Returns the number and hash of the head block.
     pub(crate) async fn head(&self) -> (u64, B256) {
         self.block("latest").await.unwrap()
     }
 
-    /// Number and hash of a block, if there is one.
+    /// Returns the number and hash of the block with this tag or number, if it exists.
     pub(crate) async fn block(&self, id: &str) -> Option<(u64, B256)> {
         let block = self.result("eth_getBlockByNumber", json!([id, false])).await;
         let number = u64::from_str_radix(block["number"].as_str()?.trim_start_matches("0x"), 16);
@@ -116,7 +116,7 @@ pub(crate) fn syncing() -> (String, Option<B256>) {
     ("SYNCING".to_owned(), None)
 }
 
-/// The arguments of one `engine_newPayload`.
+/// The arguments of one `engine_newPayload` call, and the method's version.
 #[derive(Clone, Debug)]
 pub(crate) struct Payload {
     pub(crate) version: u8,

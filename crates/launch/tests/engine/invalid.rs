@@ -1,4 +1,4 @@
-//! Payloads that are no blocks of the chain.
+//! Tests the Engine API's responses to invalid payloads.
 
 use crate::{
     client::{Client, Payload, invalid, syncing, valid},
@@ -13,7 +13,7 @@ use serde_json::json;
 
 const FEES: Address = Address::repeat_byte(0xfe);
 
-/// The block of a payload.
+/// Converts a payload into its block.
 fn block_of(payload: &Payload) -> Block<TxEnvelope> {
     let cancun = CancunPayloadFields {
         parent_beacon_block_root: payload.beacon_root,
@@ -26,13 +26,15 @@ fn block_of(payload: &Payload) -> Block<TxEnvelope> {
     execution.try_into_block_with_sidecar(&sidecar).unwrap()
 }
 
-/// The payload with another header, whose hash is right.
+/// Applies `change` to a payload's block, and returns the result as a payload with a matching block
+/// hash.
 fn changed(payload: &Payload, change: impl FnOnce(&mut Block<TxEnvelope>)) -> Payload {
     let mut block = block_of(payload);
     change(&mut block);
     Payload { requests: payload.requests.clone(), ..Payload::of_block(4, &block) }
 }
 
+/// Sends a payload that must be invalid, and returns its `latestValidHash` and `validationError`.
 async fn refusal(client: &Client, payload: &Payload) -> (String, String) {
     let status = client.result(payload.method(), payload.params()).await;
     let text = status["validationError"].as_str().unwrap_or_else(|| panic!("{status}")).to_owned();
@@ -42,8 +44,8 @@ async fn refusal(client: &Client, payload: &Payload) -> (String, String) {
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_payload_reports_the_violated_rule() {
     let genesis = genesis();
-    let world = World::start(&genesis, 1).await;
-    let client = world.client(1);
+    let cluster = World::start(&genesis, 1).await;
+    let client = cluster.client(1);
     let first = client.build(genesis.hash(), attributes(12, FEES)).await;
     assert_eq!(client.set_head(first.hash()).await, valid(first.hash()));
     client.result("eth_sendRawTransaction", json!([transfer(0, 100)])).await;
@@ -52,23 +54,27 @@ async fn invalid_payload_reports_the_violated_rule() {
     assert_eq!(changed(&good, |_| ()).hash(), good.hash());
 
     let rows: [(Payload, &str); 12] = [
-        (changed(&good, |b| b.header.state_root = B256::repeat_byte(1)), "state root"),
-        (changed(&good, |b| b.header.receipts_root = B256::repeat_byte(1)), "receipts root"),
-        (changed(&good, |b| b.header.logs_bloom = Bloom::repeat_byte(1)), "bloom"),
-        (changed(&good, |b| b.header.gas_used = 21_001), "gas used"),
-        (changed(&good, |b| b.header.gas_limit += b.header.gas_limit), "gas limit"),
-        (changed(&good, |b| b.header.number = 3), "number"),
-        (changed(&good, |b| b.header.timestamp = 12), "timestamp"),
-        (changed(&good, |b| b.header.base_fee_per_gas = Some(1)), "base fee"),
-        (changed(&good, |b| b.header.blob_gas_used = Some(131_072)), "blob gas used"),
-        (changed(&good, |b| b.header.excess_blob_gas = Some(131_072)), "excess blob gas"),
-        (changed(&good, |b| b.header.extra_data = vec![0; 33].into()), "extra data"),
+        (changed(&good, |block| block.header.state_root = B256::repeat_byte(1)), "state root"),
         (
-            // Twice the same transaction: its nonce is used.
-            changed(&good, |b| {
-                let again = b.body.transactions[0].clone();
-                b.body.transactions.push(again);
-                b.header.transactions_root = calculate_transaction_root(&b.body.transactions);
+            changed(&good, |block| block.header.receipts_root = B256::repeat_byte(1)),
+            "receipts root",
+        ),
+        (changed(&good, |block| block.header.logs_bloom = Bloom::repeat_byte(1)), "bloom"),
+        (changed(&good, |block| block.header.gas_used = 21_001), "gas used"),
+        (changed(&good, |block| block.header.gas_limit += block.header.gas_limit), "gas limit"),
+        (changed(&good, |block| block.header.number = 3), "number"),
+        (changed(&good, |block| block.header.timestamp = 12), "timestamp"),
+        (changed(&good, |block| block.header.base_fee_per_gas = Some(1)), "base fee"),
+        (changed(&good, |block| block.header.blob_gas_used = Some(131_072)), "blob gas used"),
+        (changed(&good, |block| block.header.excess_blob_gas = Some(131_072)), "excess blob gas"),
+        (changed(&good, |block| block.header.extra_data = vec![0; 33].into()), "extra data"),
+        (
+            // The transaction appears twice, so its nonce is already used the second time.
+            changed(&good, |block| {
+                let again = block.body.transactions[0].clone();
+                block.body.transactions.push(again);
+                block.header.transactions_root =
+                    calculate_transaction_root(&block.body.transactions);
             }),
             "nonce",
         ),
@@ -77,53 +83,54 @@ async fn invalid_payload_reports_the_violated_rule() {
         let (latest_valid, text) = refusal(&client, &payload).await;
         assert_eq!(latest_valid, first.hash().to_string(), "{expected}: {text}");
         assert!(text.to_lowercase().contains(expected), "{expected}: {text}");
-        // It stays so, its children are no better, and it is no head.
+        // The payload stays invalid, cannot become the head, and invalidates its children.
         assert_eq!(client.new_payload(&payload).await, invalid(first.hash()));
         assert_eq!(client.set_head(payload.hash()).await, invalid(first.hash()));
-        let child = changed(&good, |b| {
-            b.header.parent_hash = payload.hash();
-            b.header.number = 3;
+        let child = changed(&good, |block| {
+            block.header.parent_hash = payload.hash();
+            block.header.number = 3;
         });
         assert_eq!(client.new_payload(&child).await, invalid(first.hash()));
     }
     assert_eq!(client.head().await, (1, first.hash()));
-    // A refused payload leaves no trace: the good one is what it was.
+    // Rejected payloads have no lasting effect: the unmodified payload is still valid.
     assert_eq!(client.new_payload(&good).await, valid(good.hash()));
     assert_eq!(client.set_head(good.hash()).await, valid(good.hash()));
-    world.stop().await;
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_last_invalid_payloads_are_listed_as_bad_blocks() {
     let genesis = genesis();
-    let world = World::start(&genesis, 1).await;
-    let client = world.client(1);
-    let public = world.public_client(1);
+    let cluster = World::start(&genesis, 1).await;
+    let client = cluster.client(1);
+    let public = cluster.public_client(1);
     client.result("eth_sendRawTransaction", json!([transfer(0, 100)])).await;
     let good = client.build(genesis.hash(), attributes(12, FEES)).await;
     assert_eq!(client.new_payload(&good).await, valid(good.hash()));
     assert_eq!(public.result("debug_getBadBlocks", json!([])).await, json!([]));
 
-    let with_root = |byte| changed(&good, |b| b.header.state_root = B256::repeat_byte(byte));
+    let with_root =
+        |byte| changed(&good, |block| block.header.state_root = B256::repeat_byte(byte));
     let payloads: Vec<Payload> = (0..12).map(with_root).collect();
     for payload in payloads.iter().chain(payloads.last()) {
         assert_eq!(client.new_payload(payload).await, invalid(genesis.hash()));
     }
-    let listed = public.result("debug_getBadBlocks", json!([])).await;
-    assert_eq!(listed.as_array().unwrap().len(), 10);
-    for (bad, payload) in listed.as_array().unwrap().iter().zip(payloads.iter().rev()) {
+    let bad_blocks = public.result("debug_getBadBlocks", json!([])).await;
+    assert_eq!(bad_blocks.as_array().unwrap().len(), 10);
+    for (bad, payload) in bad_blocks.as_array().unwrap().iter().zip(payloads.iter().rev()) {
         assert_eq!([&bad["hash"], &bad["block"]["hash"]], [&json!(payload.hash()); 2]);
         assert_eq!(bad["rlp"], hex::encode_prefixed(alloy_rlp::encode(block_of(payload))));
         assert_eq!(bad["block"]["transactions"][0]["from"], json!(alice().address()));
     }
-    world.stop().await;
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn new_payload_validates_its_sidecar_parameters() {
     let genesis = genesis();
-    let world = World::start(&genesis, 1).await;
-    let client = world.client(1);
+    let cluster = World::start(&genesis, 1).await;
+    let client = cluster.client(1);
     let good = client.build(genesis.hash(), attributes(12, FEES)).await;
     let mut rows = Vec::new();
     for (text, change) in [
@@ -147,9 +154,9 @@ async fn new_payload_validates_its_sidecar_parameters() {
         assert_eq!(latest_valid, "null", "{text}");
         assert!(text.starts_with(expected), "{text}");
     }
-    // An orphan is not invalid: its parent may come yet.
-    let orphan = changed(&good, |b| b.header.parent_hash = B256::repeat_byte(8));
+    // An orphan is not invalid: its parent may still arrive.
+    let orphan = changed(&good, |block| block.header.parent_hash = B256::repeat_byte(8));
     assert_eq!(client.new_payload(&orphan).await, syncing());
     assert_eq!(client.new_payload(&good).await, valid(good.hash()));
-    world.stop().await;
+    cluster.stop().await;
 }

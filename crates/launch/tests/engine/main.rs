@@ -1,4 +1,5 @@
-//! The Engine API over real nodes: what a consensus client sees, and what the chain comes to.
+//! Tests the Engine API on real nodes: the responses to a consensus client, and the resulting
+//! chain.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking, in its helpers too")]
 #![expect(clippy::disallowed_methods, reason = "tokens have an age, and waiting has an end")]

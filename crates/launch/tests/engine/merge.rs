@@ -13,13 +13,13 @@ use alloy_primitives::{B256, Bloom};
 use alloy_rlp::{Decodable, Encodable};
 use blockraft_primitives::ClusterGenesis;
 
-/// 54 blocks from Frontier on, with their genesis file.
+/// Loads the genesis and the 54 blocks of the public test chain that starts at Frontier.
 fn every_fork() -> Option<(ClusterGenesis, Vec<Block<TxEnvelope>>)> {
     let folder = "execution-apis/tests/";
     let wanted = |name: &str| {
         name == format!("{folder}chain.rlp") || name == format!("{folder}genesis.json")
     };
-    let (_keep, files) = unpacked("execution-apis.tar.zst", wanted)?;
+    let (_temp_dir, files) = unpacked("execution-apis.tar.zst", wanted)?;
     let [chain, genesis] = &files[..] else { panic!("{files:?}") };
     let genesis = ClusterGenesis::from_json(&std::fs::read_to_string(genesis).unwrap()).unwrap();
     let bytes = std::fs::read(chain).unwrap();
@@ -48,9 +48,9 @@ fn payload_of(genesis: &ClusterGenesis, block: &Block<TxEnvelope>) -> Payload {
     Payload::of_block(version, block)
 }
 
-/// An empty block after the merge on any parent, as far as a header can tell.
-fn child_of(parent: &Block<TxEnvelope>, like: &Block<TxEnvelope>) -> Block<TxEnvelope> {
-    let mut child = like.clone();
+/// Returns a copy of the post-merge block `template` whose header makes it a child of `parent`.
+fn child_of(parent: &Block<TxEnvelope>, template: &Block<TxEnvelope>) -> Block<TxEnvelope> {
+    let mut child = template.clone();
     child.header.parent_hash = parent.header.hash_slow();
     child.header.number = parent.header.number + 1;
     child.header.timestamp = parent.header.timestamp + 10;
@@ -61,44 +61,45 @@ fn child_of(parent: &Block<TxEnvelope>, like: &Block<TxEnvelope>) -> Block<TxEnv
 #[tokio::test(flavor = "multi_thread")]
 async fn engine_api_takes_over_at_the_terminal_total_difficulty_block() {
     let Some((genesis, blocks)) = every_fork() else { return };
-    let first = blocks.iter().position(|block| block.header.difficulty.is_zero()).unwrap();
-    let (work, stake) = blocks.split_at(first);
-    let refused = |client: Client, head: B256| async move {
+    let first_pos_index =
+        blocks.iter().position(|block| block.header.difficulty.is_zero()).unwrap();
+    let (pow_blocks, pos_blocks) = blocks.split_at(first_pos_index);
+    let assert_head_rejected = |client: Client, head: B256| async move {
         assert_eq!(client.set_head(head).await, invalid(B256::ZERO));
     };
 
     // One block before the terminal block, no transition is possible.
-    let short = &work[..first - 1];
-    let world = World::start_over(&genesis, &encoded(short)).await;
-    let client = world.client(1);
-    let head = short.last().unwrap();
+    let before_terminal = &pow_blocks[..first_pos_index - 1];
+    let cluster = World::start_over(&genesis, &encoded(before_terminal)).await;
+    let client = cluster.client(1);
+    let head = before_terminal.last().unwrap();
     assert_eq!(client.head().await.1, head.header.hash_slow());
-    refused(client, head.header.hash_slow()).await;
-    refused(client, genesis.hash()).await;
-    for parent in [head, &short[0]] {
-        let child = payload_of(&genesis, &child_of(parent, &stake[0]));
+    assert_head_rejected(client, head.header.hash_slow()).await;
+    assert_head_rejected(client, genesis.hash()).await;
+    for parent in [head, &before_terminal[0]] {
+        let child = payload_of(&genesis, &child_of(parent, &pos_blocks[0]));
         assert_eq!(client.new_payload(&child).await, invalid(B256::ZERO));
     }
-    world.stop().await;
+    cluster.stop().await;
 
     // At the terminal block, no earlier block is accepted as the transition's parent.
-    let world = World::start_over(&genesis, &encoded(work)).await;
-    let client = world.client(1);
-    let terminal = work.last().unwrap().header.hash_slow();
+    let cluster = World::start_over(&genesis, &encoded(pow_blocks)).await;
+    let client = cluster.client(1);
+    let terminal = pow_blocks.last().unwrap().header.hash_slow();
     assert_eq!(client.head().await.1, terminal);
-    refused(client, head.header.hash_slow()).await;
-    let child = payload_of(&genesis, &child_of(head, &stake[0]));
+    assert_head_rejected(client, head.header.hash_slow()).await;
+    let child = payload_of(&genesis, &child_of(head, &pos_blocks[0]));
     assert_eq!(client.new_payload(&child).await, invalid(B256::ZERO));
     assert_eq!(client.set_head(terminal).await, valid(terminal));
     // An invalid child of the terminal block has no valid proof-of-stake ancestor, so
     // `latestValidHash` is zero.
-    let mut wrong = stake[0].clone();
+    let mut wrong = pos_blocks[0].clone();
     wrong.header.state_root = B256::repeat_byte(1);
     assert_eq!(client.new_payload(&payload_of(&genesis, &wrong)).await, invalid(B256::ZERO));
-    // From there on every block is a payload, as long as its requests, which are not in it, are
-    // none.
+    // Send the later blocks as payloads, up to the first one with execution requests, which a block
+    // does not contain.
     let mut last = (0, terminal);
-    for block in stake {
+    for block in pos_blocks {
         if block.header.requests_hash.is_some_and(|hash| hash != EMPTY_REQUESTS_HASH) {
             break;
         }
@@ -110,9 +111,9 @@ async fn engine_api_takes_over_at_the_terminal_total_difficulty_block() {
     }
     assert_eq!(last.0, 44, "Paris, Shanghai and Cancun");
     assert_eq!(client.head().await, last);
-    // Back among the blocks after the merge, to the last before it, and no further.
-    assert_eq!(client.set_head(stake[0].header.hash_slow()).await.0, "VALID");
+    // The head may move back to a post-merge block or to the terminal block, but no further.
+    assert_eq!(client.set_head(pos_blocks[0].header.hash_slow()).await.0, "VALID");
     assert_eq!(client.set_head(terminal).await, valid(terminal));
-    refused(client, head.header.hash_slow()).await;
-    world.stop().await;
+    assert_head_rejected(client, head.header.hash_slow()).await;
+    cluster.stop().await;
 }

@@ -1,5 +1,5 @@
-//! The public suites through the Engine API: a sample of each, the same each time. Loudly skipped
-//! where the packs are not on this machine.
+//! Runs a deterministic sample of each public test suite through the Engine API. If the test packs
+//! are not on this machine, the tests report that they are skipped.
 
 use crate::{
     client::{Client, Payload, valid},
@@ -25,26 +25,33 @@ use tempfile::TempDir;
 /// Three such tests together stay below the usual limit of 1,024 open files.
 const AT_A_TIME: usize = 6;
 
-/// Unpacks the files of a pack whose name fits, in order of their names.
-pub(crate) fn unpacked(pack: &str, fits: impl Fn(&str) -> bool) -> Option<(TempDir, Vec<PathBuf>)> {
-    sample(pack, fits, 1)
+/// Unpacks the files of a test pack whose names satisfy `is_selected`, in order of their names.
+pub(crate) fn unpacked(
+    pack: &str,
+    is_selected: impl Fn(&str) -> bool,
+) -> Option<(TempDir, Vec<PathBuf>)> {
+    sample(pack, is_selected, 1)
 }
 
-/// Unpacks every `step`th JSON file of a pack among those whose name fits.
+/// Unpacks every `step`th JSON file of a test pack among those whose names satisfy `is_selected`.
 fn sample_json(
     pack: &str,
-    fits: impl Fn(&str) -> bool,
+    is_selected: impl Fn(&str) -> bool,
     step: usize,
 ) -> Option<(TempDir, Vec<PathBuf>)> {
-    sample(pack, |name| name.ends_with(".json") && fits(name), step)
+    sample(pack, |name| name.ends_with(".json") && is_selected(name), step)
 }
 
-fn sample(pack: &str, fits: impl Fn(&str) -> bool, step: usize) -> Option<(TempDir, Vec<PathBuf>)> {
+fn sample(
+    pack: &str,
+    is_selected: impl Fn(&str) -> bool,
+    step: usize,
+) -> Option<(TempDir, Vec<PathBuf>)> {
     let target = TempDir::new().unwrap();
     // The first pass only lists the names.
     let mut names = Vec::new();
     packs::unpack(pack, target.path(), |name| {
-        names.extend(fits(name).then(|| name.to_owned()));
+        names.extend(is_selected(name).then(|| name.to_owned()));
         false
     })?;
     names.sort_unstable();
@@ -53,7 +60,7 @@ fn sample(pack: &str, fits: impl Fn(&str) -> bool, step: usize) -> Option<(TempD
     Some((target, paths))
 }
 
-/// The chain of a test; `None` where it begins before the merge.
+/// Returns the genesis of a test fixture, or `None` if its chain starts before the merge.
 fn genesis_of(test: &Value) -> Option<ClusterGenesis> {
     let chain_id = number(&test["config"]["chainid"]).unwrap_or(1);
     let config = network(test["network"].as_str().unwrap(), chain_id).unwrap();
@@ -62,11 +69,11 @@ fn genesis_of(test: &Value) -> Option<ClusterGenesis> {
     }
     let mut config = serde_json::to_value(config).unwrap();
     let mut schedule = Map::new();
-    for (fork, params) in test["config"]["blobSchedule"].as_object().into_iter().flatten() {
+    for (hardfork, params) in test["config"]["blobSchedule"].as_object().into_iter().flatten() {
         let params = params.as_object().unwrap().iter();
         let params: Map<_, _> =
             params.map(|(key, value)| (key.clone(), number(value).into())).collect();
-        schedule.insert(fork.to_lowercase(), params.into());
+        schedule.insert(hardfork.to_lowercase(), params.into());
     }
     config["blobSchedule"] = schedule.into();
     let header = &test["genesisBlockHeader"];
@@ -87,7 +94,8 @@ fn genesis_of(test: &Value) -> Option<ClusterGenesis> {
     Some(genesis)
 }
 
-/// The suites write slots without leading zeros, genesis files with them.
+/// Pads the storage keys and values of a genesis to 32 bytes. The suites omit the leading zeros
+/// that genesis files have.
 fn with_padded_slots(mut genesis: Value) -> Value {
     for account in genesis["alloc"].as_object_mut().unwrap().values_mut() {
         let slots = account["storage"].as_object().cloned().unwrap_or_default();
@@ -111,54 +119,58 @@ async fn head_of(client: &Client) -> B256 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn payloads_of_the_benchmark_suite_are_valid() {
-    let fits = |name: &str| name.contains("/blockchain_tests_engine/");
-    let Some((_keep, files)) = sample_json("eest-benchmark.tar.zst", fits, 1) else { return };
+    let is_selected = |name: &str| name.contains("/blockchain_tests_engine/");
+    let Some((_temp_dir, files)) = sample_json("eest-benchmark.tar.zst", is_selected, 1) else {
+        return;
+    };
     let mut count = 0;
     for file in files {
         let tests = tests_in(file);
         let Some((name, test)) = tests.first_key_value() else { continue };
         let genesis = genesis_of(test).expect("the suite is of Osaka");
-        let world = World::start(&genesis, 1).await;
-        count += drive(&world.client(1), name, test).await;
-        world.stop().await;
+        let cluster = World::start(&genesis, 1).await;
+        count += drive(&cluster.client(1), name, test).await;
+        cluster.stop().await;
     }
     assert!(count >= 35, "only {count} payloads");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn benchmark_payloads_are_valid_when_distributed_over_three_nodes() {
-    let fits = |name: &str| name.contains("/blockchain_tests_engine/");
-    let Some((_keep, files)) = sample_json("eest-benchmark.tar.zst", fits, 5) else { return };
+    let is_selected = |name: &str| name.contains("/blockchain_tests_engine/");
+    let Some((_temp_dir, files)) = sample_json("eest-benchmark.tar.zst", is_selected, 5) else {
+        return;
+    };
     for (round, file) in (0..).zip(files) {
         let tests = tests_in(file);
         let Some((name, test)) = tests.last_key_value() else { continue };
         let genesis = genesis_of(test).expect("the suite is of Osaka");
-        let world = World::start_sharing(&genesis, 3).await;
-        let client = world.client(1 + round % 3);
+        let cluster = World::start_sharing(&genesis, 3).await;
+        let client = cluster.client(1 + round % 3);
         assert_ne!(drive(&client, name, test).await, 0);
         let head = client.head().await;
         for id in 1..=3 {
-            follows(&world.client(id), head).await;
+            follows(&cluster.client(id), head).await;
         }
-        world.stop().await;
+        cluster.stop().await;
     }
 }
 
-/// Every test of Amsterdam, some at a time: a node for each.
+/// Runs all Amsterdam tests, several at a time, each on its own node.
 #[tokio::test(flavor = "multi_thread")]
 async fn amsterdam_payload_statuses_match_the_fixtures() {
-    let fits = |name: &str| name.contains("/blockchain_tests_engine/");
-    let Some((_keep, files)) = sample_json("amsterdam.tar.zst", fits, 1) else { return };
+    let is_selected = |name: &str| name.contains("/blockchain_tests_engine/");
+    let Some((_temp_dir, files)) = sample_json("amsterdam.tar.zst", is_selected, 1) else { return };
     let tests: Vec<_> = files.into_iter().flat_map(tests_in).collect();
     assert!(tests.len() >= 800, "only {} tests", tests.len());
-    let play = |(name, test): (String, Value)| async move {
+    let run_test = |(name, test): (String, Value)| async move {
         let genesis = genesis_of(&test).expect("the suite is of Amsterdam");
-        let world = World::start(&genesis, 1).await;
-        drive(&world.client(1), &name, &test).await;
-        world.stop().await;
+        let cluster = World::start(&genesis, 1).await;
+        drive(&cluster.client(1), &name, &test).await;
+        cluster.stop().await;
     };
-    let played = futures::stream::iter(tests).map(play).buffer_unordered(AT_A_TIME);
-    played.collect::<()>().await;
+    let runs = futures::stream::iter(tests).map(run_test).buffer_unordered(AT_A_TIME);
+    runs.collect::<()>().await;
 }
 
 /// Sends a test's payloads, makes each valid one the head, and checks the results. Returns the
@@ -185,7 +197,7 @@ async fn drive(client: &Client, name: &str, test: &Value) -> usize {
     payloads.len()
 }
 
-/// Balances, nonces and slots that the test names.
+/// Checks the balances and nonces of the first 20 accounts in a test's expected post-state.
 async fn check_state(client: &Client, name: &str, test: &Value) {
     let Some(accounts) = test["postState"].as_object() else { return };
     for (address, account) in accounts.iter().take(20) {
@@ -211,7 +223,7 @@ async fn play(
 ) -> Option<bool> {
     use alloy_hardforks::EthereumHardforks;
     let rlp: Bytes = serde_json::from_value(block["rlp"].clone()).unwrap();
-    // Bytes that are no block cannot be a payload; requests are not in a block.
+    // A payload needs a decodable block without execution requests, which a block does not contain.
     let decoded = Block::<TxEnvelope>::decode(&mut rlp.as_ref()).ok()?;
     if decoded.header.requests_hash.is_some_and(|hash| hash != EMPTY_REQUESTS_HASH) {
         return None;
@@ -223,53 +235,56 @@ async fn play(
         _ => 2,
     };
     let payload = Payload::of_block(version, &decoded);
-    let answer = client.call(payload.method(), payload.params()).await;
-    let status = &answer["result"]["status"];
+    let response = client.call(payload.method(), payload.params()).await;
+    let status = &response["result"]["status"];
     if block.get("expectException").is_some() {
-        // A block that lacks what its version has is refused before it is looked at.
-        let refused = status == "INVALID" || answer["error"]["code"] == -32602;
-        assert!(refused, "{name}: taken, expected {}: {answer}", block["expectException"]);
+        // A payload that lacks a field of its version is refused as invalid parameters, before
+        // validation.
+        let refused = status == "INVALID" || response["error"]["code"] == -32602;
+        assert!(refused, "{name}: taken, expected {}: {response}", block["expectException"]);
         if status == "INVALID" {
-            let text = answer["result"]["validationError"].as_str().unwrap();
+            let text = response["result"]["validationError"].as_str().unwrap();
             assert!(text.len() > 10, "{name}: {text}");
         }
         return Some(false);
     }
-    assert_eq!(status, "VALID", "{name}: {answer}");
+    assert_eq!(status, "VALID", "{name}: {response}");
     assert_eq!(client.set_head(payload.hash()).await, valid(payload.hash()), "{name}");
     Some(true)
 }
 
-/// Plays tests concurrently, and returns the total numbers of accepted and refused payloads.
+/// Runs blockchain tests concurrently, and returns the total numbers of accepted and rejected
+/// payloads.
 async fn play_tests(tests: impl Iterator<Item = (String, Value)>) -> (usize, usize) {
-    let plays = tests.map(|(name, test)| async move { play_test(&name, &test).await });
-    let counts: Vec<_> = futures::stream::iter(plays).buffer_unordered(AT_A_TIME).collect().await;
-    counts.iter().fold((0, 0), |sums, count| (sums.0 + count.0, sums.1 + count.1))
+    let runs = tests.map(|(name, test)| async move { play_test(&name, &test).await });
+    let counts: Vec<_> = futures::stream::iter(runs).buffer_unordered(AT_A_TIME).collect().await;
+    counts.iter().fold((0, 0), |totals, count| (totals.0 + count.0, totals.1 + count.1))
 }
 
-/// Plays a test on its own node, and returns the numbers of accepted and refused payloads.
+/// Runs a blockchain test on its own node, and returns the numbers of accepted and rejected
+/// payloads.
 async fn play_test(name: &str, test: &Value) -> (usize, usize) {
-    let mut sums = (0, 0);
-    let Some(genesis) = genesis_of(test) else { return sums };
-    let world = World::start(&genesis, 1).await;
-    let client = world.client(1);
-    let mut complete = true;
+    let mut totals = (0, 0);
+    let Some(genesis) = genesis_of(test) else { return totals };
+    let cluster = World::start(&genesis, 1).await;
+    let client = cluster.client(1);
+    let mut is_complete = true;
     for block in test["blocks"].as_array().unwrap() {
         match play(&client, name, block, &genesis).await {
-            Some(true) => sums.0 += 1,
-            Some(false) => sums.1 += 1,
+            Some(true) => totals.0 += 1,
+            Some(false) => totals.1 += 1,
             None => {
-                complete = false;
+                is_complete = false;
                 break;
             }
         }
     }
-    if complete {
+    if is_complete {
         assert_eq!(json!(head_of(&client).await), test["lastblockhash"], "{name}");
         check_state(&client, name, test).await;
     }
-    world.stop().await;
-    sums
+    cluster.stop().await;
+    totals
 }
 
 fn tests_in(file: PathBuf) -> BTreeMap<String, Value> {
@@ -281,29 +296,33 @@ fn tests_in(file: PathBuf) -> BTreeMap<String, Value> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn new_payload_accepts_valid_fixture_blocks() {
-    let fits = |name: &str| name.contains("blockchain_tests/");
-    let Some((_keep, files)) = sample_json("eest-blockchain.tar.zst", fits, 10) else { return };
-    let sums = play_tests(files.into_iter().filter_map(|file| tests_in(file).pop_last())).await;
-    assert!(sums.0 >= 100, "{sums:?}");
+    let is_selected = |name: &str| name.contains("blockchain_tests/");
+    let Some((_temp_dir, files)) = sample_json("eest-blockchain.tar.zst", is_selected, 10) else {
+        return;
+    };
+    let totals = play_tests(files.into_iter().filter_map(|file| tests_in(file).pop_last())).await;
+    assert!(totals.0 >= 100, "{totals:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn new_payload_rejects_invalid_fixture_blocks() {
-    // Folders and files of the suite that are about what a block must not be.
+    // Path fragments of the suite's folders and files that test invalid blocks.
     const ABOUT: [&str; 5] =
         ["_invalid_", "/validation/", "/stEIP1559/", "_system_contract_", "/stTransactionTest/"];
-    let fits = |name: &str| ABOUT.iter().any(|about| name.contains(about));
-    let Some((_keep, files)) = sample_json("eest-blockchain.tar.zst", fits, 1) else { return };
+    let is_selected = |name: &str| ABOUT.iter().any(|fragment| name.contains(fragment));
+    let Some((_temp_dir, files)) = sample_json("eest-blockchain.tar.zst", is_selected, 1) else {
+        return;
+    };
     let tests = files.into_iter().flat_map(|file| {
         let is_invalid = |test: &Value| {
             let blocks = test["blocks"].as_array().unwrap();
             blocks.iter().any(|block| block.get("expectException").is_some())
         };
         let tests = tests_in(file);
-        // One of the oldest fork in question, one of the newest.
+        // Take one test of the oldest hardfork, and one of the newest.
         let invalid: Vec<_> = tests.into_iter().filter(|(_, test)| is_invalid(test)).collect();
         [invalid.first().cloned(), invalid.last().cloned()]
     });
-    let sums = play_tests(tests.flatten()).await;
-    assert!(sums.1 >= 40, "{sums:?}");
+    let totals = play_tests(tests.flatten()).await;
+    assert!(totals.1 >= 40, "{totals:?}");
 }

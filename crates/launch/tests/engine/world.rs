@@ -1,4 +1,5 @@
-//! Nodes in this process, driven by a consensus client.
+//! Starts in-process clusters that a consensus client drives, and builds their genesis and
+//! transactions.
 
 use crate::client::{Client, SECRET};
 use alloy_consensus::{
@@ -24,10 +25,10 @@ use serde_json::{Value, json};
 use std::path::Path;
 use tempfile::TempDir;
 
-/// Receives transfers.
+/// The recipient of the tests' value transfers.
 pub(crate) const BOB: Address = Address::repeat_byte(0xb0);
 
-/// A cluster and its directories.
+/// An in-process cluster that serves the Engine API, with its data directories.
 pub(crate) struct World {
     nodes: Vec<Option<Node>>,
     datadirs: Vec<TempDir>,
@@ -39,12 +40,12 @@ pub(crate) fn alice() -> PrivateKeySigner {
     PrivateKeySigner::from_bytes(&B256::repeat_byte(7)).unwrap()
 }
 
-/// A chain at Osaka with everything that its blocks call, and Alice's funds.
+/// Returns a genesis at Osaka with the system contracts and a funded account for Alice.
 pub(crate) fn genesis() -> ClusterGenesis {
     genesis_with(&json!({}))
 }
 
-/// The `config` of a chain that has merged from its genesis on.
+/// Returns the genesis `config` of a chain that is post-merge from block 0.
 pub(crate) fn merged_config(chain_id: u64) -> Value {
     serde_json::to_value(network("Paris", chain_id).unwrap()).unwrap()
 }
@@ -78,7 +79,9 @@ pub(crate) fn genesis_with(changes: &Value) -> ClusterGenesis {
         let dev: Value =
             serde_json::from_str(include_str!("../../../../genesis/dev.json")).unwrap();
         let accounts = dev["alloc"].as_object().unwrap();
-        for (address, builders) in accounts.iter().filter(|(at, _)| at.ends_with("8282")) {
+        for (address, builders) in
+            accounts.iter().filter(|(address_key, _)| address_key.ends_with("8282"))
+        {
             alloc[address] = builders.clone();
         }
     }
@@ -89,7 +92,7 @@ pub(crate) fn genesis_with(changes: &Value) -> ClusterGenesis {
     ClusterGenesis::from_json(&text.to_string()).unwrap()
 }
 
-/// Attributes of the block after the one with this timestamp.
+/// Returns the payload attributes for a block with this timestamp and fee recipient.
 pub(crate) fn attributes(timestamp: u64, fee_recipient: Address) -> Value {
     json!({
         "timestamp": format!("{timestamp:#x}"),
@@ -100,7 +103,7 @@ pub(crate) fn attributes(timestamp: u64, fee_recipient: Address) -> Value {
     })
 }
 
-/// One of Alice's transfers to Bob.
+/// Returns a signed value transfer from Alice to Bob, hex-encoded.
 pub(crate) fn transfer(nonce: u64, wei: u64) -> String {
     let tx = TxEip1559 {
         chain_id: 7,
@@ -116,7 +119,8 @@ pub(crate) fn transfer(nonce: u64, wei: u64) -> String {
     hex::encode_prefixed(TxEnvelope::from(tx.into_signed(signature)).encoded_2718())
 }
 
-/// One of Alice's blob transactions, with the proofs of its cells, and the hash of its blob.
+/// Returns a hex-encoded blob transaction from Alice with its cell proofs, and the versioned hash
+/// of its blob.
 pub(crate) fn blob_transfer(nonce: u64) -> (String, B256) {
     let sidecar = BlobTransactionSidecarEip7594::try_from_blobs(vec![Blob::repeat_byte(2)]);
     let sidecar = BlobTransactionSidecarVariant::Eip7594(sidecar.unwrap());
@@ -142,17 +146,17 @@ pub(crate) fn blob_transfer(nonce: u64) -> (String, B256) {
 impl World {
     /// Starts a cluster on a new chain and waits for its leader.
     pub(crate) async fn start(genesis: &ClusterGenesis, count: u64) -> Self {
-        Self::start_with(genesis, (count, Distribution::Auto), |_| ()).await
+        Self::start_with(genesis, count, Distribution::Auto, |_| ()).await
     }
 
-    /// Starts a cluster that shares every block out.
+    /// Starts a cluster that distributes the execution of every block among its members.
     pub(crate) async fn start_sharing(genesis: &ClusterGenesis, count: u64) -> Self {
-        Self::start_with(genesis, (count, Distribution::Always), |_| ()).await
+        Self::start_with(genesis, count, Distribution::Always, |_| ()).await
     }
 
-    /// Starts a node over a chain of imported blocks.
+    /// Imports RLP-encoded blocks, and starts a single node on that chain.
     pub(crate) async fn start_over(genesis: &ClusterGenesis, blocks: &[u8]) -> Self {
-        Self::start_with(genesis, (1, Distribution::Off), |datadir| {
+        Self::start_with(genesis, 1, Distribution::Off, |datadir| {
             let store = Store::open(datadir).unwrap();
             let workers = Workers { executors: 1, threads: 1 };
             let source = ChainSource::new(blocks);
@@ -163,10 +167,11 @@ impl World {
         .await
     }
 
-    /// Starts a cluster over directories that `prepare` has seen.
+    /// Starts a cluster after calling `prepare` on each initialised data directory.
     async fn start_with(
         genesis: &ClusterGenesis,
-        (count, distribution): (u64, Distribution),
+        count: u64,
+        distribution: Distribution,
         prepare: impl Fn(&Path),
     ) -> Self {
         let datadirs: Vec<TempDir> = (0..count).map(|_| TempDir::new().unwrap()).collect();
@@ -182,17 +187,17 @@ impl World {
             prepare(datadir.path());
         }
         let nodes = (0..count).map(|_| None).collect();
-        let mut world = Self { nodes, datadirs, members, distribution };
+        let mut cluster = Self { nodes, datadirs, members, distribution };
         for id in 1..=count {
-            world.start_node(id).await;
+            cluster.start_node(id).await;
         }
-        for node in world.nodes.iter().flatten() {
+        for node in cluster.nodes.iter().flatten() {
             node.ready().await.unwrap();
         }
-        world
+        cluster
     }
 
-    /// Starts a node over its directory.
+    /// Starts or restarts node `id` on its data directory.
     pub(crate) async fn start_node(&mut self, id: u64) {
         let member = &self.members[id as usize - 1].1;
         let config = NodeConfig {
@@ -200,7 +205,7 @@ impl World {
             datadir: self.datadirs[id as usize - 1].path().to_owned(),
             raft: RaftOptions {
                 is_standalone: true,
-                // A node alone need not wait long for itself.
+                // A single member can elect itself after a short timeout.
                 election_ms: if self.members.len() == 1 { 60 } else { 400 },
                 ..RaftOptions::new(member.raft_addr.parse().unwrap(), self.members.clone())
             },
@@ -234,19 +239,19 @@ impl World {
         self.nodes[id as usize - 1].take().unwrap().shutdown().await;
     }
 
-    /// Stops all of them.
+    /// Stops all nodes.
     pub(crate) async fn stop(mut self) {
         for node in self.nodes.iter_mut().filter_map(Option::take) {
             node.shutdown().await;
         }
     }
 
-    /// A client of a node's public port.
+    /// Returns a client of a node's public RPC port.
     pub(crate) fn public_client(&self, id: u64) -> Client {
         Client(self.nodes[id as usize - 1].as_ref().unwrap().rpc_addr())
     }
 
-    /// The consensus client of a node.
+    /// Returns a client of a node's Engine API port.
     pub(crate) fn client(&self, id: u64) -> Client {
         Client(self.nodes[id as usize - 1].as_ref().unwrap().engine_addr().unwrap())
     }

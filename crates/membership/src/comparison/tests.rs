@@ -1,4 +1,4 @@
-//! Relations between two chains, and the evidence that condemns one.
+//! Relations between two chains, and the evidence on which a member abandons its chain.
 
 use super::*;
 use crate::{LogMatch, Member, MemberStatus, Quarantine, disputed_blocks};
@@ -11,7 +11,7 @@ struct Replica {
     /// The name of the chain. Chain `r` has refused every block after the fifth.
     chain: u8,
     index: u64,
-    /// The first index of the journal.
+    /// The first log index of the head history.
     since: u64,
 }
 
@@ -41,12 +41,12 @@ impl Replica {
         journal
     }
 
-    fn report(self, asked: &ChainPoint, can_unwind: bool) -> ChainReport {
+    fn report(self, probed_point: &ChainPoint, can_unwind: bool) -> ChainReport {
         let mut journal = self.journal();
         ChainReport {
             point: journal.current(self.point(self.index), can_unwind),
-            point_at: journal.at(asked.index),
-            block_hash: self.hash(asked.number),
+            point_at: journal.at(probed_point.index),
+            block_hash: self.hash(probed_point.number),
             last_log_index: self.index,
             leads: false,
             is_confirmed: true,
@@ -68,8 +68,9 @@ impl Replica {
         let query = comparison.query(journal.current(stored, can_unwind));
         let report = respond(&query.point);
         let hash_at_peer_head = self.hash(report.point.number);
-        let own = LocalChain { journal, stored, hash_at_peer_head, can_unwind, leaderships: None };
-        comparison.observe(&view(&[]), peer, query, report, own);
+        let local =
+            LocalChain { journal, stored, hash_at_peer_head, can_unwind, leaderships: None };
+        comparison.observe(&view(&[]), peer, query, report, local);
     }
 }
 
@@ -105,13 +106,13 @@ fn divergence_check_between_two_members_gives_the_same_result_whichever_one_lags
         ("possibly unwound", restarted(b'r', 9), running(b'a', 6), [Differs, Unknown]),
         ("possibly half applied", restarted(b'b', 9), running(b'a', 9), [Differs, Unknown]),
     ] {
-        for (own, other) in [(first, second), (second, first)] {
+        for (local, remote) in [(first, second), (second, first)] {
             let found = [false, true].map(|can_unwind| {
                 let mut comparison = Comparison::default();
-                own.probe(&mut comparison, 3, can_unwind, |at| other.report(at, can_unwind));
+                local.probe(&mut comparison, 3, can_unwind, |at| remote.report(at, can_unwind));
                 comparison.state_relations()[&3]
             });
-            assert_eq!(found, expected, "{claim}: {own:?}");
+            assert_eq!(found, expected, "{claim}: {local:?}");
         }
     }
 }
@@ -152,7 +153,7 @@ fn members_with_equal_points_differ_if_a_term_had_two_leaders() {
         }
         LeadershipDigest::of(&leaderships)
     };
-    for (claim, own, other, expected) in [
+    for (claim, local, remote, expected) in [
         ("equal", "ab", "ab", Same),
         ("lagging", "a", "ab", Same),
         ("before the upgrade", "", "ab", Same),
@@ -164,13 +165,13 @@ fn members_with_equal_points_differ_if_a_term_had_two_leaders() {
         let mut comparison = Comparison::default();
         let stored = replica.point(9);
         let query = comparison.query(stored);
-        let report = ChainReport { leaderships: digest(other), ..replica.report(&stored, false) };
+        let report = ChainReport { leaderships: digest(remote), ..replica.report(&stored, false) };
         let chain = LocalChain {
             journal: &mut replica.journal(),
             stored,
             hash_at_peer_head: Some(stored.hash),
             can_unwind: false,
-            leaderships: digest(own),
+            leaderships: digest(local),
         };
         comparison.observe(&view(&[]), 3, query, report, chain);
         assert_eq!(comparison.state_relations()[&3], expected, "{claim}");
@@ -187,7 +188,7 @@ fn member_that_has_applied_a_wrong_root_differs_although_the_points_are_equal_ag
         }
         LeadershipDigest::of(&leaderships)
     };
-    for (claim, own, other, expected) in [
+    for (claim, local, remote, expected) in [
         ("both have rejected it", Some(5), Some(5), Same),
         ("lagging", None, Some(10), Same),
         ("the peer has applied it", Some(5), None, Same),
@@ -197,13 +198,13 @@ fn member_that_has_applied_a_wrong_root_differs_although_the_points_are_equal_ag
         let mut comparison = Comparison::default();
         let stored = replica.point(9);
         let query = comparison.query(stored);
-        let report = ChainReport { leaderships: digest(other), ..replica.report(&stored, true) };
+        let report = ChainReport { leaderships: digest(remote), ..replica.report(&stored, true) };
         let chain = LocalChain {
             journal: &mut replica.journal(),
             stored,
             hash_at_peer_head: Some(stored.hash),
             can_unwind: true,
-            leaderships: digest(own),
+            leaderships: digest(local),
         };
         comparison.observe(&view(&[]), 3, query, report, chain);
         assert_eq!(comparison.state_relations()[&3], expected, "{claim}");
@@ -217,21 +218,21 @@ fn witness_with_the_leaders_point_but_other_leaderships_condemns_nothing() {
         leaderships.record(None, LogPosition { term: 1, leader: 0, index: 1 }, id);
         LeadershipDigest::of(&leaderships)
     };
-    let own = running(b'a', 9);
-    let other = running(b'b', 9);
+    let local = running(b'a', 9);
+    let remote = running(b'b', 9);
     let members = voters();
     for (third, expected) in [(digest(1), true), (None, true), (digest(2), false)] {
         let respond = |id: NodeId, at: &ChainPoint| ChainReport {
             leads: id == 2,
             leaderships: if id == 2 { digest(1) } else { third },
-            ..other.report(at, false)
+            ..remote.report(at, false)
         };
         let mut comparison = Comparison::default();
         let [.., inquiry] = [(); 4].map(|()| {
             for id in [2, 3] {
-                own.probe(&mut comparison, id, false, |at| respond(id, at));
+                local.probe(&mut comparison, id, false, |at| respond(id, at));
             }
-            comparison.end_round(&view(&members), &BTreeSet::new(), own.point(9))
+            comparison.end_round(&view(&members), &BTreeSet::new(), local.point(9))
         });
         let inquiry = inquiry.unwrap();
         let reports = [2, 3].map(|id| (id, respond(id, &inquiry.point))).into();
@@ -241,12 +242,12 @@ fn witness_with_the_leaders_point_but_other_leaderships_condemns_nothing() {
 
 #[test]
 fn divergence_check_ignores_an_out_of_order_peer_response() {
-    let own = running(b'a', 9);
+    let local = running(b'a', 9);
     let mut comparison = Comparison::default();
-    let journal = &mut own.journal();
-    let stored = own.point(9);
+    let journal = &mut local.journal();
+    let stored = local.point(9);
     let old = comparison.query(stored);
-    own.probe(&mut comparison, 3, false, |at| own.report(at, false));
+    local.probe(&mut comparison, 3, false, |at| local.report(at, false));
     let chain = LocalChain {
         journal,
         stored,
@@ -261,7 +262,7 @@ fn divergence_check_ignores_an_out_of_order_peer_response() {
 #[test]
 fn member_abandons_its_chain_only_if_a_majority_shares_a_different_one() {
     let members = voters();
-    for (claim, own, leader, third, expected) in [
+    for (claim, local, leader, third, expected) in [
         ("both have another chain", b'a', (b'b', 9), Some((b'b', 9)), true),
         ("both refused its block", b'a', (b'r', 9), Some((b'r', 9)), true),
         ("both lost committed entries", b'a', (b'a', 7), Some((b'a', 7)), true),
@@ -273,7 +274,7 @@ fn member_abandons_its_chain_only_if_a_majority_shares_a_different_one() {
         ("three chains, one a prefix", b'a', (b'r', 9), Some((b'c', 9)), false),
     ] {
         for release in [std::convert::identity, without_journal] {
-            let own = running(own, 9);
+            let local = running(local, 9);
             let mut comparison = Comparison::default();
             let peers: Vec<_> = (2..).zip(std::iter::once(leader).chain(third)).collect();
             let respond = |(id, (chain, index)), at: &_| {
@@ -281,9 +282,10 @@ fn member_abandons_its_chain_only_if_a_majority_shares_a_different_one() {
             };
             let rounds = [(); 4].map(|()| {
                 for peer in &peers {
-                    own.probe(&mut comparison, peer.0, false, |at| respond(*peer, at));
+                    local.probe(&mut comparison, peer.0, false, |at| respond(*peer, at));
                 }
-                let inquiry = comparison.end_round(&view(&members), &BTreeSet::new(), own.point(9));
+                let inquiry =
+                    comparison.end_round(&view(&members), &BTreeSet::new(), local.point(9));
                 inquiry.is_some_and(|inquiry| {
                     let reports = peers.iter().map(|peer| (peer.0, respond(*peer, &inquiry.point)));
                     inquiry.condemns(&view(&members), &reports.collect())
@@ -296,19 +298,19 @@ fn member_abandons_its_chain_only_if_a_majority_shares_a_different_one() {
 
 #[test]
 fn diverged_member_resyncs_from_a_stable_leader_that_no_follower_contradicts() {
-    let own = running(b'r', 7);
+    let local = running(b'r', 7);
     let leader = running(b'a', 9);
     let members = voters();
     for (third, expected) in [(restarted(b'a', 9), Same), (running(b'a', 9), Differs)] {
         let mut comparison = Comparison::default();
         for _ in 0..=OUTLASTING_ROUND_COUNT {
-            own.probe(&mut comparison, 2, false, |at| ChainReport {
+            local.probe(&mut comparison, 2, false, |at| ChainReport {
                 leads: true,
                 ..leader.report(at, false)
             });
-            own.probe(&mut comparison, 3, false, |at| third.report(at, false));
+            local.probe(&mut comparison, 3, false, |at| third.report(at, false));
             assert_eq!(comparison.state_relations()[&2], Differs);
-            comparison.end_round(&view(&members), &BTreeSet::new(), own.point(7));
+            comparison.end_round(&view(&members), &BTreeSet::new(), local.point(7));
         }
         assert_eq!(comparison.state_relations()[&2], expected);
         assert!(comparison.differing_leader(&view(&members)).is_some(), "it is not ready");
@@ -317,8 +319,8 @@ fn diverged_member_resyncs_from_a_stable_leader_that_no_follower_contradicts() {
 
 #[test]
 fn diverged_member_delays_rejoining_while_the_leader_can_still_catch_up_a_lagging_voter() {
-    let own = running(b'r', 9);
-    let rival = running(b'a', 9);
+    let local = running(b'r', 9);
+    let conflicting_leader = running(b'a', 9);
     let members = voters();
     for (claim, third, leads, expected) in [
         ("it has refused the block too", running(b'r', 9), true, 0),
@@ -328,15 +330,15 @@ fn diverged_member_delays_rejoining_while_the_leader_can_still_catch_up_a_laggin
         let mut comparison = Comparison::default();
         let mut quarantine = Quarantine::new(true);
         let ended_in_round = (0..20).find(|_| {
-            own.probe(&mut comparison, 2, false, |at| ChainReport {
+            local.probe(&mut comparison, 2, false, |at| ChainReport {
                 leads,
-                ..rival.report(at, false)
+                ..conflicting_leader.report(at, false)
             });
-            own.probe(&mut comparison, 3, false, |at| third.report(at, false));
+            local.probe(&mut comparison, 3, false, |at| third.report(at, false));
             quarantine.set_relations(comparison.state_relations());
             quarantine.review(&view(&members), &[2, 3].map(|id| (id, LogMatch::Agrees)).into());
             assert!(!quarantine.contradicted_by().contains(&3), "{claim}");
-            comparison.end_round(&view(&members), quarantine.contradicted_by(), own.point(9));
+            comparison.end_round(&view(&members), quarantine.contradicted_by(), local.point(9));
             !quarantine.is_active()
         });
         assert_eq!(ended_in_round, Some(expected), "{claim}");
@@ -345,12 +347,12 @@ fn diverged_member_delays_rejoining_while_the_leader_can_still_catch_up_a_laggin
 
 #[test]
 fn peer_that_served_invalid_state_is_distrusted_until_the_local_applied_index_advances() {
-    let own = running(b'a', 4);
+    let local = running(b'a', 4);
     let mut comparison = Comparison::default();
-    comparison.refute(2, 6, own.index);
+    comparison.refute(2, 6, local.index);
     for (index, expected) in [(4, Invalid), (5, Same)] {
-        own.probe(&mut comparison, 2, false, |at| running(b'a', 9).report(at, false));
-        comparison.end_round(&view(&voters()), &BTreeSet::new(), own.point(index));
+        local.probe(&mut comparison, 2, false, |at| running(b'a', 9).report(at, false));
+        comparison.end_round(&view(&voters()), &BTreeSet::new(), local.point(index));
         assert_eq!(comparison.state_relations()[&2], expected);
     }
 }

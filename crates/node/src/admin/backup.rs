@@ -3,10 +3,10 @@
 //!
 //! The node responds to the opening request with one byte that gives the kind of its chain. Then
 //! the command sends each request as a line of JSON. The node responds with a kind (1 byte), a
-//! length (8 bytes), and the part or the text of an error. It holds its history until the
+//! length (8 bytes), and the part or the text of an error. It retains its history until the
 //! connection ends.
 
-use super::operator::{self, AskError};
+use super::socket::{self, AskError, SocketPath};
 use crate::{
     chain::ChainMode,
     health::faults::{Fault, Faults},
@@ -31,7 +31,9 @@ use tokio::{
     time::timeout,
 };
 
+/// The kind byte of a response that carries a part.
 const PART: u8 = 0;
+/// The kind byte of a response that carries the text of an error.
 const ERROR: u8 = 1;
 /// The opening response for a chain that a consensus client drives. Other chains, and release
 /// 0.2.0, respond with 0.
@@ -58,12 +60,13 @@ pub struct NodeSource {
 }
 
 impl NodeSource {
-    /// Connects. A node of a release before 0.2.0 closes the connection.
+    /// Connects to the node and requests a backup. A node of a release before 0.2.0 closes the
+    /// connection.
     pub fn connect(datadir: &Path) -> Result<Self, AskError> {
-        let no_node = |source| AskError::NoNode { datadir: datadir.to_owned(), source };
-        let socket = operator::SocketPath::new(datadir).map_err(no_node)?;
-        let mut stream = UnixStream::connect(&socket.path).map_err(no_node)?;
-        stream.write_all(&operator::line(&operator::Request::Backup))?;
+        let not_running = |source| AskError::NoNode { datadir: datadir.to_owned(), source };
+        let socket_path = SocketPath::new(datadir).map_err(not_running)?;
+        let mut stream = UnixStream::connect(&socket_path.path).map_err(not_running)?;
+        stream.write_all(&socket::line(&socket::Request::Backup))?;
         let mut kind = [0];
         if stream.read(&mut kind)? == 0 {
             return Err(AskError::Closed);
@@ -73,7 +76,7 @@ impl NodeSource {
     }
 
     fn exchange(&mut self, request: &Request) -> io::Result<(u8, Vec<u8>)> {
-        self.stream.write_all(&operator::line(request))?;
+        self.stream.write_all(&socket::line(request))?;
         let mut header = [0; 9];
         self.stream.read_exact(&mut header)?;
         let [kind, length @ ..] = header;
@@ -105,7 +108,7 @@ impl BackupSource for NodeSource {
     }
 }
 
-/// Serves backups while this member is fit for them.
+/// Serves backups on the operator's socket, unless this member lags or its data may be wrong.
 pub(crate) struct BackupService {
     pub(crate) store: Store,
     pub(crate) mode: ChainMode,
@@ -114,16 +117,17 @@ pub(crate) struct BackupService {
 }
 
 impl BackupService {
-    /// Serves one backup.
+    /// Serves the parts of one backup until the client closes the connection.
     pub(super) async fn serve(
         &self,
         mut stream: BufReader<tokio::net::UnixStream>,
     ) -> io::Result<()> {
         let store = self.store.clone();
         let donor = Arc::new(spawn_blocking(move || store.donor().for_backup()).await?);
-        let is_driven = matches!(self.mode, ChainMode::ConsensusClient | ChainMode::Follower)
-            || self.store.settings().is_following();
-        stream.write_u8(if is_driven { HAS_CONSENSUS_CLIENT } else { 0 }).await?;
+        let has_consensus_client =
+            matches!(self.mode, ChainMode::ConsensusClient | ChainMode::Follower)
+                || self.store.settings().is_following();
+        stream.write_u8(if has_consensus_client { HAS_CONSENSUS_CLIENT } else { 0 }).await?;
         // Falling behind later does no harm: the backup's position is fixed by its first request.
         let lag = lag(&self.cluster.borrow(), self.store.head_number(), self.has_chain());
         loop {
@@ -151,7 +155,7 @@ impl BackupService {
         }
     }
 
-    /// Whether this member has more than its genesis.
+    /// Returns whether this member has applied a log entry, or has a block after its genesis.
     fn has_chain(&self) -> bool {
         self.store.applied().position.is_some()
             || self.store.head_number() > self.store.genesis().header.number

@@ -1,6 +1,6 @@
 //! Reports on this member and its cluster for the live page, `blockraft top` and two RPC methods.
 //!
-//! The member that is asked asks the others. A report costs something only when it is made, and
+//! The member that receives the request queries the others. Reports are built only on demand, and
 //! callers within a fifth of a second share one.
 
 use crate::{
@@ -36,12 +36,13 @@ use tokio::{
 
 /// How long a report is cached.
 const REPORT_AGE_MAX: Duration = Duration::from_millis(200);
-/// How long the figures of the process are reused; they take longer to read.
+/// How long the process's CPU and memory usage is cached. It is slower to read than the rest of a
+/// report.
 const PROCESS_AGE_MAX: Duration = Duration::from_secs(1);
-/// The blocks with transactions that a report lists; the live page has as many rows.
+/// The maximum number of non-empty blocks that a report lists. The live page has as many rows.
 const TRANSACTION_BLOCK_COUNT_MAX: usize = 8;
 
-/// A postcard-encoded request to another member.
+/// A postcard-encoded request for another member's report or transaction timeline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum Question {
     /// Requests the member's report and its build reports for blocks from this number on.
@@ -50,7 +51,8 @@ enum Question {
     Transaction(B256),
 }
 
-/// The answer to [`Question::Node`], JSON: members of other releases read what they know.
+/// The response to [`Question::Node`]. It is JSON, so that members of other releases can read the
+/// fields that they know.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct NodeAnswer {
@@ -60,7 +62,7 @@ struct NodeAnswer {
     partition_map: Option<PartitionMapReport>,
 }
 
-/// Sends [`Question::Node`].
+/// A request for a member's report, sent as [`Question::Node`].
 struct NodeQuestion {
     blocks_from: u64,
 }
@@ -83,7 +85,7 @@ impl PeerRequest for NodeQuestion {
     }
 }
 
-/// Sends [`Question::Transaction`].
+/// A request for a member's timeline of a transaction, sent as [`Question::Transaction`].
 struct TimelineQuestion(B256);
 
 impl PeerRequest for TimelineQuestion {
@@ -103,7 +105,7 @@ impl PeerRequest for TimelineQuestion {
     }
 }
 
-/// Makes the reports on this member and its cluster.
+/// Builds the reports on this member and its cluster.
 pub(crate) struct Reporter {
     pub(crate) chain: Arc<Chain>,
     pub(crate) peers: Peers,
@@ -114,6 +116,7 @@ pub(crate) struct Reporter {
     pub(crate) submissions: WeakSender<Submission>,
     pub(crate) client_version: String,
     pub(crate) last: Mutex<LastReport>,
+    /// The last result of [`Self::process_use`], with the time at which it was read.
     pub(crate) process: parking_lot::Mutex<Option<(Instant, (u64, u64))>>,
 }
 
@@ -131,11 +134,11 @@ impl LastReport {
     /// Appends newly applied blocks, and drops those that were unwound.
     fn add_blocks(
         &mut self,
-        new: impl Iterator<Item = BlockReport>,
+        new_blocks: impl Iterator<Item = BlockReport>,
         is_canonical: impl Fn(u64, B256) -> bool,
     ) {
         let mut is_consecutive = true;
-        for block in new {
+        for block in new_blocks {
             is_consecutive &= self.blocks.back().is_none_or(|last| last.number + 1 == block.number);
             self.blocks.truncate(self.blocks.partition_point(|old| old.number < block.number));
             self.sequence = block.sequence;
@@ -144,9 +147,9 @@ impl LastReport {
         let surplus = self.blocks.len().saturating_sub(TIMELINE_BLOCK_COUNT_MAX);
         self.blocks.drain(..surplus);
         // Each check reads the store, so all blocks are checked only after a sign of an unwind.
-        let is_kept = |block: &BlockReport| is_canonical(block.number, block.hash);
-        if !is_consecutive || !self.blocks.back().is_none_or(is_kept) {
-            self.blocks.retain(is_kept);
+        let is_retained = |block: &BlockReport| is_canonical(block.number, block.hash);
+        if !is_consecutive || !self.blocks.back().is_none_or(is_retained) {
+            self.blocks.retain(is_retained);
         }
     }
 }
@@ -163,60 +166,66 @@ impl fmt::Debug for Reporter {
 impl Reporter {
     /// Returns a current report on the cluster.
     pub(crate) async fn report(&self) -> Arc<ClusterReport> {
-        let mut last = self.last.lock().await;
-        if last.made_at.is_some_and(|at| at.elapsed() < REPORT_AGE_MAX) {
-            return last.report.clone();
+        let mut cache = self.last.lock().await;
+        if cache.made_at.is_some_and(|created_at| created_at.elapsed() < REPORT_AGE_MAX) {
+            return cache.report.clone();
         }
         let raft = self.peers.raft.status().borrow().clone();
         // Read the blocks first, so that the members' responses cover how they were built.
-        let new = self.chain.timelines.blocks_after(last.sequence);
-        let blocks_from = new.iter().map(|block| block.number).min().unwrap_or(u64::MAX);
-        let others = raft.members.iter().map(|member| member.id);
-        let others = others.filter(|id| *id != raft.id);
-        let answers = join_all(others.map(|id| self.ask_node(id, blocks_from))).await;
+        let new_blocks = self.chain.timelines.blocks_after(cache.sequence);
+        let blocks_from = new_blocks.iter().map(|block| block.number).min().unwrap_or(u64::MAX);
+        let peer_ids = raft.members.iter().map(|member| member.id);
+        let peer_ids = peer_ids.filter(|id| *id != raft.id);
+        let responses = join_all(peer_ids.map(|id| self.ask_node(id, blocks_from))).await;
 
-        let mut nodes: BTreeMap<NodeId, (NodeAnswer, Option<Duration>)> = answers
+        let mut nodes: BTreeMap<NodeId, (NodeAnswer, Option<Duration>)> = responses
             .into_iter()
-            .filter_map(|(id, answer)| answer.ok().map(|(answer, took)| (id, (answer, Some(took)))))
+            .filter_map(|(id, response)| {
+                response.ok().map(|(response, round_trip)| (id, (response, Some(round_trip))))
+            })
             .collect();
         nodes.insert(raft.id, (self.own_answer(blocks_from), None));
-        let mut builds: BTreeMap<B256, BuildReport> =
-            nodes.values_mut().flat_map(|(answer, _)| std::mem::take(&mut answer.builds)).collect();
-        let new = new.into_iter().map(|new| BlockReport { build: builds.remove(&new.hash), ..new });
-        last.add_blocks(new, |number, hash| self.is_canonical(number, hash));
+        let mut builds: BTreeMap<B256, BuildReport> = nodes
+            .values_mut()
+            .flat_map(|(response, _)| std::mem::take(&mut response.builds))
+            .collect();
+        let new_blocks = new_blocks
+            .into_iter()
+            .map(|block| BlockReport { build: builds.remove(&block.hash), ..block });
+        cache.add_blocks(new_blocks, |number, hash| self.is_canonical(number, hash));
         let candidates = self.chain.timelines.transaction_blocks().into_iter();
         let transaction_blocks = candidates
             .filter(|block| self.is_canonical(block.number, block.hash))
             .take(TRANSACTION_BLOCK_COUNT_MAX)
             .collect();
 
-        let own = self.cluster_status();
-        let mut answers = nodes.values_mut().map(|(answer, _)| answer);
-        let leaders =
-            answers.find(|answer| Some(answer.report.status.cluster.node_id) == own.leader);
-        let partition_map = leaders.and_then(|answer| answer.partition_map.take());
-        last.report = Arc::new(ClusterReport {
-            node_id: own.node_id,
+        let local_status = self.cluster_status();
+        let mut responses = nodes.values_mut().map(|(response, _)| response);
+        let leader_response = responses
+            .find(|response| Some(response.report.status.cluster.node_id) == local_status.leader);
+        let partition_map = leader_response.and_then(|response| response.partition_map.take());
+        cache.report = Arc::new(ClusterReport {
+            node_id: local_status.node_id,
             unix_ms: BlockClock::wall_clock_ms(),
             chain_id: self.chain.store.genesis().spec.chain_id,
             block_time_ms: self.chain.timing().block_time_ms,
-            leader: own.leader,
-            term: own.term,
-            members: members(&raft, own.leader, nodes),
-            blocks: last.blocks.iter().cloned().collect(),
+            leader: local_status.leader,
+            term: local_status.term,
+            members: members(&raft, local_status.leader, nodes),
+            blocks: cache.blocks.iter().cloned().collect(),
             transaction_blocks,
             elections: self.chain.timelines.elections(),
             partition_map,
         });
-        last.made_at = Some(Instant::now());
-        last.report.clone()
+        cache.made_at = Some(Instant::now());
+        cache.report.clone()
     }
 
     /// Collects every member's timeline of a transaction.
     pub(crate) async fn timelines(&self, transaction: B256) -> Vec<TxTimeline> {
         let raft = self.peers.raft.status().borrow().clone();
-        let asked = raft.members.iter().map(|member| self.timeline_at(member.id, transaction));
-        join_all(asked).await.into_iter().flatten().collect()
+        let queries = raft.members.iter().map(|member| self.timeline_at(member.id, transaction));
+        join_all(queries).await.into_iter().flatten().collect()
     }
 
     async fn timeline_at(&self, member: NodeId, transaction: B256) -> Option<TxTimeline> {
@@ -227,26 +236,26 @@ impl Reporter {
         }
     }
 
-    /// Responds to another member.
-    pub(crate) async fn respond(&self, question: &[u8]) -> Result<Bytes, HandlerError> {
-        Ok(match wire::from_postcard(question)? {
+    /// Responds to another member's request for a report or a transaction timeline.
+    pub(crate) async fn respond(&self, request: &[u8]) -> Result<Bytes, HandlerError> {
+        Ok(match wire::from_postcard(request)? {
             Question::Node { blocks_from } => wire::to_json(&self.own_answer(blocks_from)),
             Question::Transaction(hash) => wire::to_json(&self.own_timeline(hash).await?),
         })
     }
 
     async fn ask_node(&self, peer: NodeId, blocks_from: u64) -> TimedAnswer {
-        let asked_at = Instant::now();
-        let answer = self.peers.ask(peer, &NodeQuestion { blocks_from }).await;
-        (peer, answer.map(|answer| (answer, asked_at.elapsed())))
+        let sent_at = Instant::now();
+        let response = self.peers.ask(peer, &NodeQuestion { blocks_from }).await;
+        (peer, response.map(|response| (response, sent_at.elapsed())))
     }
 
     async fn own_timeline(&self, transaction: B256) -> Result<Option<TxTimeline>, HandlerError> {
         let chain = self.chain.clone();
         let number = node_number(chain.store.identity().node_id);
-        let reading = tokio::task::spawn_blocking(move || chain.timeline(transaction, number));
-        let read = reading.await.map_err(|error| HandlerError(error.to_string()))?;
-        read.map_err(|error| HandlerError(error.to_string()))
+        let task = tokio::task::spawn_blocking(move || chain.timeline(transaction, number));
+        let timeline = task.await.map_err(|error| HandlerError(error.to_string()))?;
+        timeline.map_err(|error| HandlerError(error.to_string()))
     }
 
     /// Returns whether a block is in this member's chain.
@@ -280,7 +289,9 @@ impl Reporter {
                 upstream_failure: self.chain.fork().and_then(|base| base.failure()),
                 retired_generations: self.chain.store.retired_generations(),
             },
-            heard_ms: silences.map(|(id, at)| (node_number(id), at.as_millis() as u64)).collect(),
+            heard_ms: silences
+                .map(|(id, silence)| (node_number(id), silence.as_millis() as u64))
+                .collect(),
             queues: QueueReport {
                 gateway: gateway
                     .map_or(0, |queue| (queue.max_capacity() - queue.capacity()) as u64),
@@ -304,42 +315,45 @@ impl Reporter {
 
     /// Returns the milliseconds of CPU that the process has used, and its resident bytes.
     fn process_use(&self) -> (u64, u64) {
-        let mut last = self.process.lock();
-        match *last {
-            Some((at, known)) if at.elapsed() < PROCESS_AGE_MAX => known,
+        let mut cache = self.process.lock();
+        match *cache {
+            Some((read_at, cached)) if read_at.elapsed() < PROCESS_AGE_MAX => cached,
             _ => {
-                let used = metrics_process::collector::collect();
-                let cpu_ms = used.cpu_seconds_total.unwrap_or_default() * 1000.0;
-                let read = (cpu_ms as u64, used.resident_memory_bytes.unwrap_or_default());
-                *last = Some((Instant::now(), read));
-                read
+                let metrics = metrics_process::collector::collect();
+                let cpu_ms = metrics.cpu_seconds_total.unwrap_or_default() * 1000.0;
+                let usage = (cpu_ms as u64, metrics.resident_memory_bytes.unwrap_or_default());
+                *cache = Some((Instant::now(), usage));
+                usage
             }
         }
     }
 }
 
-/// The members, with what they have answered.
+/// Returns a report for each Raft member, sorted by id, including members that did not respond.
 fn members(
     raft: &RaftStatus,
     leader: Option<u64>,
     mut nodes: BTreeMap<NodeId, (NodeAnswer, Option<Duration>)>,
 ) -> Vec<MemberReport> {
     let report_of = |id| {
-        nodes.values().map(|(answer, _)| &answer.report).find(|r| r.status.cluster.node_id == id)
+        nodes
+            .values()
+            .map(|(response, _)| &response.report)
+            .find(|node_report| node_report.status.cluster.node_id == id)
     };
-    let led = leader
+    let leader_view = leader
         .and_then(report_of)
         .map(|report| (report.status.cluster.clone(), report.heard_ms.clone()));
-    let (cluster, heard) = led.unwrap_or_default();
-    let own_heard = nodes.get(&raft.id).map(|(answer, _)| answer.report.heard_ms.clone());
-    let own_heard = own_heard.unwrap_or_default();
+    let (cluster, leader_contacts) = leader_view.unwrap_or_default();
+    let local_contacts = nodes.get(&raft.id).map(|(response, _)| response.report.heard_ms.clone());
+    let local_contacts = local_contacts.unwrap_or_default();
     let mut members: Vec<MemberReport> = raft
         .members
         .iter()
         .map(|member| {
             let id = node_number(member.id);
-            let known = cluster.members.iter().find(|known| known.id == id);
-            let matched = known.and_then(|known| known.matched);
+            let leader_entry = cluster.members.iter().find(|leader_entry| leader_entry.id == id);
+            let matched = leader_entry.and_then(|leader_entry| leader_entry.matched);
             let (node, round_trip) = nodes.remove(&member.id).unzip();
             MemberReport {
                 id,
@@ -347,9 +361,9 @@ fn members(
                 rpc_addr: member.member.rpc_addr.clone(),
                 voter: member.voter,
                 lag: matched.map(|matched| cluster.last_log_index.saturating_sub(matched)),
-                heard_ms: heard.get(&id).or_else(|| own_heard.get(&id)).copied(),
-                round_trip_us: round_trip.flatten().map(|took| took.as_micros() as u64),
-                node: node.map(|answer| answer.report),
+                heard_ms: leader_contacts.get(&id).or_else(|| local_contacts.get(&id)).copied(),
+                round_trip_us: round_trip.flatten().map(|elapsed| elapsed.as_micros() as u64),
+                node: node.map(|response| response.report),
             }
         })
         .collect();
@@ -362,10 +376,10 @@ mod tests {
     use super::*;
     use blockraft_raft::{Member, MemberStatus};
 
-    fn answer(id: u64, heard: &[(u64, u64)]) -> NodeAnswer {
+    fn answer(id: u64, contacts: &[(u64, u64)]) -> NodeAnswer {
         let mut report = NodeReport::default();
         report.status.cluster.node_id = id;
-        report.heard_ms = heard.iter().copied().collect();
+        report.heard_ms = contacts.iter().copied().collect();
         NodeAnswer { report, ..NodeAnswer::default() }
     }
 
@@ -396,8 +410,8 @@ mod tests {
             (1, (leader, Some(Duration::from_micros(300)))),
             (2, (answer(2, &[(1, 12)]), None)),
         ]);
-        let told = members(&raft, Some(1), nodes);
-        let seen: Vec<_> = told
+        let reports = members(&raft, Some(1), nodes);
+        let seen: Vec<_> = reports
             .iter()
             .map(|m| (m.id, m.lag, m.heard_ms, m.round_trip_us, m.node.is_some()))
             .collect();
@@ -414,25 +428,25 @@ mod tests {
     #[test]
     fn report_lists_only_blocks_of_the_current_chain_after_any_unwind() {
         let hash = |branch: u8| B256::repeat_byte(branch);
-        // The chain has blocks 1 to 4 of branch 0, is unwound to `kept`, and grows by `added`.
-        for (kept, added, branch) in (0..=4)
-            .flat_map(|kept| (0..=5).flat_map(move |added| [(kept, added, 0), (kept, added, 1)]))
-        {
+        // The chain has blocks 1 to 4 of branch 0, is unwound to `retained`, and grows by `added`.
+        for (retained, added, branch) in (0..=4).flat_map(|retained| {
+            (0..=5).flat_map(move |added| [(retained, added, 0), (retained, added, 1)])
+        }) {
             let block = |sequence, number, branch| BlockReport {
                 sequence,
                 number,
                 hash: hash(branch),
                 ..BlockReport::default()
             };
-            let mut last = LastReport::default();
-            last.add_blocks((1..=4).map(|number| block(number, number, 0)), |_, _| true);
-            let chain: Vec<_> = (1..=kept + added)
-                .map(|number| (number, hash(if number <= kept { 0 } else { branch })))
+            let mut cache = LastReport::default();
+            cache.add_blocks((1..=4).map(|number| block(number, number, 0)), |_, _| true);
+            let chain: Vec<_> = (1..=retained + added)
+                .map(|number| (number, hash(if number <= retained { 0 } else { branch })))
                 .collect();
-            let new = (1..=added).map(|step| block(4 + step, kept + step, branch));
-            last.add_blocks(new, |number, hash| chain.contains(&(number, hash)));
-            let listed: Vec<_> = last.blocks.iter().map(|it| (it.number, it.hash)).collect();
-            assert_eq!((listed, last.sequence), (chain, 4 + added));
+            let new = (1..=added).map(|step| block(4 + step, retained + step, branch));
+            cache.add_blocks(new, |number, hash| chain.contains(&(number, hash)));
+            let reported: Vec<_> = cache.blocks.iter().map(|it| (it.number, it.hash)).collect();
+            assert_eq!((reported, cache.sequence), (chain, 4 + added));
         }
     }
 

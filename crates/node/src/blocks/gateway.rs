@@ -1,17 +1,16 @@
-//! The task that takes raw transactions from clients. It has them decoded and their senders
-//! recovered in batches, submits them to the leader, and responds once this member has applied
-//! them.
+//! The task that takes raw transactions from clients. It decodes them and recovers their senders in
+//! batches, submits them to the leader, and responds once this member has applied them.
 //!
 //! Batches reach the leader in the order in which their transactions arrived; verdicts are awaited
-//! side by side. Only requests with blobs may be overtaken, because their proofs take up to
+//! concurrently. Only requests with blobs may be overtaken, because their proofs take up to
 //! seconds, and requests with a deadline, which first read the leader's clock. A batch whose leader
 //! was lost is sent again: admitting is idempotent, because the pool knows each transaction by its
 //! hash.
 //!
 //! All of this runs in one task, so that a lone transaction changes threads only where it has to.
 //!
-//! A transaction that is invalid under the rules of this node's head is rejected only after the
-//! node has caught up with its leader: a fork or setting that it has not applied yet may allow the
+//! A transaction that is invalid under the rules of this node's head is refused only after the node
+//! has caught up with its leader: a hardfork or setting that it has not applied yet may allow the
 //! transaction.
 
 use crate::{
@@ -42,15 +41,15 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-/// Batches that are being decoded or wait to be sent.
+/// Maximum number of batches that are being decoded or wait to be submitted.
 const DECODING_COUNT_MAX: usize = 8;
-/// Pause before a batch is offered again after a leader was lost.
+/// Delay before a batch is submitted again after a leader was lost.
 const RETRY_PAUSE: Duration = Duration::from_millis(25);
-/// How long a follower waits to see an accepted transaction before it asks the leader how far to
-/// apply.
+/// How long a follower waits for an accepted transaction to be applied locally before it falls back
+/// to a read barrier at the leader.
 const APPLY_WAIT: Duration = Duration::from_millis(250);
 
-/// The gateway's state.
+/// The task that validates clients' raw transactions and submits them to the leader.
 pub(crate) struct Gateway {
     pub(crate) chain: Arc<Chain>,
     pub(crate) node_id: NodeId,
@@ -62,14 +61,15 @@ pub(crate) struct Gateway {
     pub(crate) recovery: Arc<Recovery>,
 }
 
-/// Collects the verdicts of one submission and answers when the last one has arrived.
+/// Collects the verdicts of one submission and responds to the client when the last one has
+/// arrived.
 struct Answer {
     verdicts: Vec<Option<Verdict>>,
     missing: usize,
     reply: Option<oneshot::Sender<Vec<Verdict>>>,
 }
 
-/// The place of one transaction in its submission's answer.
+/// Delivers the verdict on one transaction to its position in the submission's response.
 struct Reply {
     answer: Arc<Mutex<Answer>>,
     place: usize,
@@ -78,39 +78,39 @@ struct Reply {
 }
 
 impl Reply {
-    /// Callbacks for the verdicts, one for each transaction of a submission. If one is dropped
+    /// Creates one responder for each of a submission's `count` transactions. If one is dropped
     /// without a verdict, the client's channel closes.
     fn all(
         count: usize,
         deadline: Option<Deadline>,
-        reply: oneshot::Sender<Vec<Verdict>>,
+        response_sender: oneshot::Sender<Vec<Verdict>>,
     ) -> impl Iterator<Item = Self> {
         let verdicts = (0..count).map(|_| None).collect();
-        let answer = Answer { verdicts, missing: count, reply: Some(reply) };
-        let answer = Arc::new(Mutex::new(answer));
-        (0..count).map(move |place| Self {
-            answer: answer.clone(),
-            place,
+        let collector = Answer { verdicts, missing: count, reply: Some(response_sender) };
+        let collector = Arc::new(Mutex::new(collector));
+        (0..count).map(move |index| Self {
+            answer: collector.clone(),
+            place: index,
             deadline: deadline.clone(),
         })
     }
 
     fn send(self, verdict: Verdict) {
-        let mut answer = self.answer.lock();
-        answer.verdicts[self.place] = Some(verdict);
-        answer.missing -= 1;
-        if answer.missing > 0 {
+        let mut collector = self.answer.lock();
+        collector.verdicts[self.place] = Some(verdict);
+        collector.missing -= 1;
+        if collector.missing > 0 {
             return;
         }
-        let verdicts = std::mem::take(&mut answer.verdicts).into_iter().flatten().collect();
-        if let Some(reply) = answer.reply.take() {
+        let verdicts = std::mem::take(&mut collector.verdicts).into_iter().flatten().collect();
+        if let Some(response_sender) = collector.reply.take() {
             // The client may be gone; that changes nothing.
-            let _ = reply.send(verdicts);
+            let _ = response_sender.send(verdicts);
         }
     }
 }
 
-/// Transactions that passed all stateless checks, with their pending replies.
+/// Transactions that passed all stateless checks, each with its responder.
 #[derive(Default)]
 struct DecodedBatch {
     transactions: Vec<Transaction>,
@@ -118,35 +118,37 @@ struct DecodedBatch {
 }
 
 impl DecodedBatch {
-    /// Returns the deadline of a result of [`parts`], whose transactions all have the same one.
+    /// Returns the batch's deadline. The batch must come from [`parts`], so that all its
+    /// transactions have the same one.
     fn deadline(&self) -> Option<&Deadline> {
         self.replies.first()?.deadline.as_ref()
     }
 }
 
-/// Raw transactions that break the rules of this node's head.
+/// Raw transactions that are invalid at this node's head, and are validated again once the node has
+/// caught up with the leader.
 struct DeferredBatch {
     rules: AdmissionRules,
     transactions: Vec<(Bytes, PoolError, Reply)>,
 }
 
 impl Gateway {
-    /// Runs until every sender of submissions is gone.
+    /// Handles submissions until their channel is closed.
     pub(crate) async fn run(self, mut submissions: mpsc::Receiver<Submission>) {
         let blob_permits = Semaphore::new(1);
         let mut decoding = FuturesOrdered::new();
-        let mut under_way = FuturesUnordered::<BoxFuture<'_, ()>>::new();
+        let mut in_flight = FuturesUnordered::<BoxFuture<'_, ()>>::new();
         let mut waiting = None;
         loop {
             tokio::select! {
                 biased;
-                Some(()) = under_way.next() => {}
+                Some(()) = in_flight.next() => {}
                 Some((decoded, deferred)) = decoding.next() => {
-                    for (part, first_try) in self.offer(decoded).await {
-                        under_way.push(self.finish(part, first_try).boxed());
+                    for (part, first_attempt) in self.offer(decoded).await {
+                        in_flight.push(self.finish(part, first_attempt).boxed());
                     }
                     if let Some(deferred) = deferred {
-                        under_way.push(self.reconsider(deferred).boxed());
+                        in_flight.push(self.reconsider(deferred).boxed());
                     }
                 }
                 first = submissions.recv(), if waiting.is_none() => {
@@ -163,7 +165,7 @@ impl Gateway {
                     metrics::gauge!("blockraft_queue_length", "queue" => "submissions")
                         .set(submissions.len() as f64);
                     for with_blobs in batch.extract_if(.., |submission| has_blobs(submission)) {
-                        under_way.push(self.admit_blobs(with_blobs, &blob_permits).boxed());
+                        in_flight.push(self.admit_blobs(with_blobs, &blob_permits).boxed());
                     }
                     if !batch.is_empty() {
                         decoding.push_back(self.decode(batch, permit));
@@ -188,13 +190,14 @@ impl Gateway {
         (decoded, (!transactions.is_empty()).then_some(DeferredBatch { rules, transactions }))
     }
 
-    /// Admits a request with blobs, in the order of such requests and apart from all others.
+    /// Admits a submission that carries blobs. Such submissions keep their order among themselves,
+    /// but do not delay others.
     async fn admit_blobs(&self, submission: Submission, blob_permits: &Semaphore) {
         let permit = blob_permits.acquire().await;
         let (decoded, deferred) = self.decode(vec![submission], None).await;
-        let offered = self.offer(decoded).await;
+        let submitted = self.offer(decoded).await;
         drop(permit);
-        self.finish_all(offered).await;
+        self.finish_all(submitted).await;
         if let Some(deferred) = deferred {
             self.reconsider(deferred).await;
         }
@@ -209,36 +212,36 @@ impl Gateway {
     }
 
     /// Catches up with the leader, then validates the deferred transactions again.
-    async fn reconsider(&self, doubtful: DeferredBatch) {
+    async fn reconsider(&self, deferred: DeferredBatch) {
         let deadline = Instant::now() + Duration::from_millis(LEADER_WAIT_MS);
         let is_current = self.peers.read_barrier(deadline).await.is_ok();
         let rules = self.rules();
         let mut decoded = DecodedBatch::default();
-        let (raw, refused): (Vec<_>, Vec<_>) = doubtful
+        let (raw, refused): (Vec<_>, Vec<_>) = deferred
             .transactions
             .into_iter()
-            .map(|(raw, error, reply)| (raw, (error, reply)))
+            .map(|(raw, error, responder)| (raw, (error, responder)))
             .unzip();
         let mut results: Vec<_> = Vec::new();
-        if rules != doubtful.rules {
+        if rules != deferred.rules {
             let permit = self.recovery.permit().await;
             (results, _) = self.recovery.decode(raw, rules, permit).await;
         }
         let mut results = results.into_iter();
-        for (error, reply) in refused {
+        for (error, responder) in refused {
             match results.next().unwrap_or(Err(error)) {
                 Ok(tx) => {
                     decoded.transactions.push(tx);
-                    decoded.replies.push(reply);
+                    decoded.replies.push(responder);
                 }
-                Err(error) if is_current => reply.send(Err(error.into())),
-                Err(_) => reply.send(Err(self.no_leader())),
+                Err(error) if is_current => responder.send(Err(error.into())),
+                Err(_) => responder.send(Err(self.no_leader())),
             }
         }
         self.finish_all(self.offer(decoded).await).await;
     }
 
-    /// Returns whether the cluster does not have this member, so that waiting for a leader is
+    /// Returns whether this node is not a member of the cluster, so that waiting for a leader is
     /// useless.
     fn is_removed(&self) -> bool {
         self.faults.has(Fault::NotMember)
@@ -253,20 +256,23 @@ impl Gateway {
         }
     }
 
-    /// Submits a batch to the leader, preserving order. Returns its parts, each with its pending
-    /// verdicts.
+    /// Splits a batch into parts that each fit a log entry, and submits them to the leader in
+    /// order. Returns each part with its pending verdicts.
     async fn offer(&self, mut decoded: DecodedBatch) -> Vec<(DecodedBatch, PendingVerdicts)> {
         self.answer_known(&mut decoded);
-        let mut offered = Vec::new();
+        let mut submitted = Vec::new();
         for part in parts(decoded) {
-            let first_try = self.start(&part).await;
-            offered.push((part, first_try));
+            let first_attempt = self.start(&part).await;
+            submitted.push((part, first_attempt));
         }
-        offered
+        submitted
     }
 
-    async fn finish_all(&self, offered: Vec<(DecodedBatch, PendingVerdicts)>) {
-        join_all(offered.into_iter().map(|(part, first_try)| self.finish(part, first_try))).await;
+    async fn finish_all(&self, submitted: Vec<(DecodedBatch, PendingVerdicts)>) {
+        join_all(
+            submitted.into_iter().map(|(part, first_attempt)| self.finish(part, first_attempt)),
+        )
+        .await;
     }
 
     /// Responds to transactions that are already in the pool or the chain: resending one to any
@@ -277,12 +283,12 @@ impl Gateway {
             return;
         }
         let all = std::mem::take(decoded);
-        for ((tx, reply), known) in all.transactions.into_iter().zip(all.replies).zip(known) {
+        for ((tx, responder), known) in all.transactions.into_iter().zip(all.replies).zip(known) {
             if known {
-                reply.send(Ok(*tx.tx_hash()));
+                responder.send(Ok(*tx.tx_hash()));
             } else {
                 decoded.transactions.push(tx);
-                decoded.replies.push(reply);
+                decoded.replies.push(responder);
             }
         }
     }
@@ -316,10 +322,11 @@ impl Gateway {
         }
     }
 
-    /// Waits for the verdicts, offering the batch again for as long as a write may wait.
-    async fn finish(&self, part: DecodedBatch, first_try: PendingVerdicts) {
+    /// Waits for the leader's verdicts on a batch and responds to its clients. If the leader is
+    /// lost, the batch is submitted again until [`LEADER_WAIT_MS`] has passed.
+    async fn finish(&self, part: DecodedBatch, first_attempt: PendingVerdicts) {
         let deadline = Instant::now() + Duration::from_millis(LEADER_WAIT_MS);
-        let mut pending = first_try;
+        let mut pending = first_attempt;
         let mut forwarding = Forwarding::default();
         loop {
             // A leader that has lost its majority may hold a batch for as long as that lasts.
@@ -346,14 +353,16 @@ impl Gateway {
         deadline: Instant,
     ) {
         let mut accepted = Vec::new();
-        let mut replies = Vec::new();
-        for ((tx, reply), result) in part.transactions.into_iter().zip(part.replies).zip(results) {
+        let mut responders = Vec::new();
+        for ((tx, responder), result) in
+            part.transactions.into_iter().zip(part.replies).zip(results)
+        {
             let Err(failure) = result else {
                 accepted.push(tx);
-                replies.push(reply);
+                responders.push(responder);
                 continue;
             };
-            reply.send(Err(match failure {
+            responder.send(Err(match failure {
                 SubmitFailure::Refused(error) => error.into(),
                 SubmitFailure::Busy => SubmitError::Busy,
                 SubmitFailure::StateRead => SubmitError::StateRead,
@@ -364,19 +373,19 @@ impl Gateway {
             }));
         }
         let is_applied = self.wait_until_applied(&accepted, deadline).await;
-        for (tx, reply) in accepted.iter().zip(replies) {
+        for (tx, responder) in accepted.iter().zip(responders) {
             let hash = *tx.tx_hash();
-            reply.send(if is_applied { Ok(hash) } else { Err(SubmitError::Behind { hash }) });
+            responder.send(if is_applied { Ok(hash) } else { Err(SubmitError::Behind { hash }) });
         }
     }
 
     /// Waits until this member has applied the entries that admitted these transactions. Returns
     /// `false` at the deadline.
     async fn wait_until_applied(&self, mut accepted: &[Transaction], deadline: Instant) -> bool {
-        let mut progress = self.peers.progress.clone();
-        let ask_at = deadline.min(Instant::now() + APPLY_WAIT);
+        let mut applied_index = self.peers.progress.clone();
+        let barrier_at = deadline.min(Instant::now() + APPLY_WAIT);
         loop {
-            progress.mark_unchanged();
+            applied_index.mark_unchanged();
             // The last transaction is usually in the latest entry, so the others are looked up only
             // once it is known.
             if let Some((last, before)) = accepted.split_last()
@@ -386,11 +395,13 @@ impl Gateway {
                 accepted = &before[..missing.map_or(0, |at| at + 1)];
             }
             let Some(missing) = accepted.last() else { return true };
-            // One that has left the pool may have done so before it was sent this time, and one
-            // that came and went within a snapshot leaves no trace. The leader's index settles
-            // both.
+            // A transaction that has left the pool may have left before this submission, and one
+            // that was admitted and removed within a snapshot leaves no trace. A read barrier at
+            // the leader settles both cases.
             let has_left = self.chain.pool.read().departure(missing.tx_hash()).is_some();
-            if has_left || !matches!(timeout_at(ask_at, progress.changed()).await, Ok(Ok(()))) {
+            if has_left
+                || !matches!(timeout_at(barrier_at, applied_index.changed()).await, Ok(Ok(())))
+            {
                 return tokio::select! {
                     barrier = self.peers.read_barrier(deadline) => barrier.is_ok(),
                     () = self.wait_until_removed() => false,
@@ -411,12 +422,13 @@ fn has_blobs(submission: &Submission) -> bool {
     submission.raw.iter().any(|raw| raw.first() == Some(&EIP4844_TX_TYPE_ID))
 }
 
-/// Joins the submissions that have arrived, up to about the size of a log entry.
-fn merge_waiting(first: Submission, more: &mut mpsc::Receiver<Submission>) -> Vec<Submission> {
+/// Returns `first` and the submissions that are already queued behind it, up to about the size of a
+/// log entry.
+fn merge_waiting(first: Submission, queue: &mut mpsc::Receiver<Submission>) -> Vec<Submission> {
     let mut count = first.raw.len();
     let mut batch = vec![first];
     while count < ADMIT_TX_COUNT_MAX
-        && let Ok(next) = more.try_recv()
+        && let Ok(next) = queue.try_recv()
     {
         count += next.raw.len();
         batch.push(next);
@@ -431,34 +443,35 @@ fn answer_refusals(
     results: Results,
 ) -> (DecodedBatch, Vec<(Bytes, PoolError, Reply)>) {
     let all = batch.into_iter().flat_map(|Submission { raw, deadline, reply }| {
-        let replies = Reply::all(raw.len(), deadline, reply);
-        raw.into_iter().zip(replies)
+        let responders = Reply::all(raw.len(), deadline, reply);
+        raw.into_iter().zip(responders)
     });
     let mut decoded = DecodedBatch::default();
-    let mut doubtful = Vec::new();
+    let mut deferred = Vec::new();
     for ((raw, reply), result) in all.zip(results) {
         match result {
             Ok(tx) => {
                 decoded.transactions.push(tx);
                 decoded.replies.push(reply);
             }
-            Err(error) if error.may_pass_later() => doubtful.push((raw, error, reply)),
+            Err(error) if error.may_pass_later() => deferred.push((raw, error, reply)),
             Err(error) => reply.send(Err(error.into())),
         }
     }
-    (decoded, doubtful)
+    (decoded, deferred)
 }
 
-/// Cuts a batch so that each part fits one `Admit` entry, and has one deadline or none.
+/// Splits a batch into parts that each fit one `Admit` entry and whose transactions share a
+/// deadline.
 fn parts(decoded: DecodedBatch) -> Vec<DecodedBatch> {
     let mut parts: Vec<DecodedBatch> = Vec::new();
     let mut bytes = 0;
-    for (tx, reply) in decoded.transactions.into_iter().zip(decoded.replies) {
+    for (tx, responder) in decoded.transactions.into_iter().zip(decoded.replies) {
         let length = alloy_eips::Encodable2718::encode_2718_len(tx.inner());
         let fits = parts.last().is_some_and(|part| {
             bytes + length <= ADMIT_BYTES_MAX
                 && part.transactions.len() < ADMIT_TX_COUNT_MAX
-                && part.deadline() == reply.deadline.as_ref()
+                && part.deadline() == responder.deadline.as_ref()
         });
         if !fits {
             parts.push(DecodedBatch::default());
@@ -467,7 +480,7 @@ fn parts(decoded: DecodedBatch) -> Vec<DecodedBatch> {
         bytes += length;
         let part = parts.last_mut().expect("one was pushed if there was none");
         part.transactions.push(tx);
-        part.replies.push(reply);
+        part.replies.push(responder);
     }
     parts
 }

@@ -1,5 +1,5 @@
 //! The task that runs the `replica` crate's [`Producer`]: it reports Raft's state, submissions and
-//! timers to it, and carries out its actions.
+//! timers to it, and performs its actions.
 
 use crate::{
     chain::{BlockBuilder, Chain},
@@ -15,8 +15,8 @@ use blockraft_primitives::{
 };
 use blockraft_raft::{BarrierError, ProposeError, RaftNode, RaftStatus, Spawner};
 use blockraft_replica::{
-    Action, BuildId, BuildOrder, PendingVerdicts, Producer, Proposal, ProposalFailure, ProposalId,
-    Tip, Verdicts,
+    Action, BuildId, BuildOrder, Input, PendingVerdicts, Producer, Proposal, ProposalFailure,
+    ProposalId, Tip, Verdicts,
 };
 use blockraft_scheduler::Distribution;
 use blockraft_txpool::Refusal;
@@ -31,21 +31,19 @@ use tokio::{
     time::MissedTickBehavior,
 };
 
-/// Pause before a barrier is tried again.
+/// The delay before a failed barrier is retried.
 const BARRIER_RETRY: Duration = Duration::from_millis(50);
-/// Interval of [`Input::Tick`].
+/// The interval at which the producer receives [`Input::Tick`].
 const TICK_INTERVAL: Duration = Duration::from_millis(500);
-/// The most transactions whose accounts are read on this task's thread, without handing its other
-/// tasks to another one.
+/// The largest number of transactions that are checked directly on the async worker thread. Larger
+/// batches use `block_in_place`.
 const INLINE_TX_COUNT_MAX: usize = 32;
-
-type Input = blockraft_replica::Input<Client>;
 
 /// A gateway that waits for the verdicts on its batch.
 #[derive(Debug)]
 struct Client {
     reply: oneshot::Sender<Verdicts>,
-    /// `None` if the batch has no deadline.
+    /// The registration of the batch's deadline; `None` if it has none.
     write: Option<PendingWrite>,
 }
 
@@ -70,7 +68,7 @@ pub(crate) struct ProducerHandle {
 enum Message {
     Submit(Vec<Transaction>, Option<Deadline>, oneshot::Sender<Verdicts>),
     Built(BuildId, Option<(Proposal, BuildStages)>),
-    Input(Input),
+    Input(Input<Client>),
 }
 
 impl ProducerHandle {
@@ -85,8 +83,9 @@ impl ProducerHandle {
         self.messages.max_capacity() - self.messages.capacity()
     }
 
-    /// Offers a batch to this node as leader. Batches are taken in the order of these calls; the
-    /// verdicts come when the batch is committed and applied. `None` when the node is stopping.
+    /// Submits a transaction batch to this node as leader. Batches are processed in the order of
+    /// these calls, and the verdicts arrive once the batch is committed and applied. Returns `None`
+    /// if the node is stopping.
     pub(crate) async fn submit(
         &self,
         transactions: Vec<Transaction>,
@@ -94,26 +93,27 @@ impl ProducerHandle {
         self.submit_before(transactions, None).await
     }
 
-    /// Offers a batch like [`Self::submit`]. If its deadline passes before it is proposed, it is
+    /// Submits a batch like [`Self::submit`]. If its deadline passes before it is proposed, it is
     /// refused as on a follower.
     pub(crate) async fn submit_before(
         &self,
         transactions: Vec<Transaction>,
         deadline: Option<Deadline>,
     ) -> Option<oneshot::Receiver<Verdicts>> {
-        let (reply, verdicts) = oneshot::channel();
-        self.messages.send(Message::Submit(transactions, deadline, reply)).await.ok()?;
+        let (response_sender, verdicts) = oneshot::channel();
+        self.messages.send(Message::Submit(transactions, deadline, response_sender)).await.ok()?;
         Some(verdicts)
     }
 
-    /// Tells the producer that clients can reach this node.
+    /// Notifies the producer that clients can reach this node.
     pub(crate) async fn serve(&self) {
         // Fails only when the producer has stopped.
         let _ = self.messages.send(Message::Input(Input::Serving)).await;
     }
 }
 
-/// The producer's end of its handle.
+/// The receiving end of a [`ProducerHandle`], with a sender for the producer's own background
+/// tasks.
 #[derive(Debug)]
 pub(crate) struct ProducerQueue {
     queue: mpsc::Receiver<Message>,
@@ -131,7 +131,7 @@ pub(crate) struct ProducerOptions {
     pub(crate) distribution: Distribution,
 }
 
-/// The task's state.
+/// The async task that drives the [`Producer`] and performs its actions.
 pub(crate) struct ProducerTask {
     producer: Producer<Client>,
     chain: Arc<Chain>,
@@ -149,11 +149,11 @@ pub(crate) struct ProducerTask {
     handover: Option<JoinHandle<()>>,
     /// The outcomes of proposed entries. This task awaits them itself, which spares each a task and
     /// a message.
-    outcomes: FuturesUnordered<BoxFuture<'static, Input>>,
+    outcomes: FuturesUnordered<BoxFuture<'static, Input<Client>>>,
 }
 
 impl ProducerTask {
-    /// Creates the task.
+    /// Creates the producer task, which does nothing until [`Self::run`] is called.
     pub(crate) fn new(
         builder: Arc<BlockBuilder>,
         raft: RaftNode,
@@ -229,7 +229,7 @@ impl ProducerTask {
         }
     }
 
-    fn on_status(&mut self, status: &RaftStatus) -> Input {
+    fn on_status(&mut self, status: &RaftStatus) -> Input<Client> {
         let term = status.is_leader().then_some(status.term);
         if std::mem::replace(&mut self.term, term) != term {
             self.chain.own_entries.clear();
@@ -238,11 +238,11 @@ impl ProducerTask {
         Input::Role { term, leader: status.leader }
     }
 
-    fn on_message(&mut self, message: Message) -> Option<Input> {
+    fn on_message(&mut self, message: Message) -> Option<Input<Client>> {
         match message {
-            Message::Submit(transactions, deadline, reply) => {
+            Message::Submit(transactions, deadline, response_sender) => {
                 let write = deadline.map(|it| self.chain.pending_writes.register(it));
-                let client = Client { reply, write };
+                let client = Client { reply: response_sender, write };
                 let is_long = transactions.len() > INLINE_TX_COUNT_MAX;
                 match blocking_if(is_long, || self.chain.precheck(transactions)) {
                     Ok(_) if client.is_expired() => {
@@ -272,7 +272,7 @@ impl ProducerTask {
         }
     }
 
-    async fn step(&mut self, input: Input) {
+    async fn step(&mut self, input: Input<Client>) {
         if self.chain.pending_writes.has_overdue() {
             for client in self.producer.withdraw(Client::is_expired) {
                 client.send(Err(Refusal::NotLeader { leader: None }));
@@ -283,7 +283,7 @@ impl ProducerTask {
             match action {
                 Action::Barrier { term } => self.barrier(term),
                 Action::Propose { id, bytes, entry } => self.propose(id, bytes, entry).await,
-                Action::Build(build, order) => self.build(build, order),
+                Action::Build(build, request) => self.build(build, request),
                 Action::Abandon(hash) => self.abandon(hash),
                 Action::Respond(client, verdicts) => self.respond(client, verdicts),
                 Action::Refuse(client, refusal) => client.send(Err(refusal)),
@@ -340,10 +340,10 @@ impl ProducerTask {
         });
     }
 
-    /// Hands leadership over to a member that is fit to lead, if there is one.
+    /// Transfers leadership to a member that is fit to lead, if there is one.
     fn hand_over(&mut self, term: u64) {
-        let is_under_way = self.handover.as_ref().is_some_and(|task| !task.is_finished());
-        let Some(successor) = self.fitness.successor().filter(|_| !is_under_way) else { return };
+        let is_in_progress = self.handover.as_ref().is_some_and(|task| !task.is_finished());
+        let Some(successor) = self.fitness.successor().filter(|_| !is_in_progress) else { return };
         let to = node_number(successor);
         tracing::warn!(
             term,
@@ -373,18 +373,18 @@ impl ProducerTask {
         });
     }
 
-    fn build(&self, build: BuildId, order: BuildOrder) {
+    fn build(&self, build: BuildId, request: BuildOrder) {
         let builder = self.builder.clone();
         let messages = self.messages.clone();
         let guard = self.spawner.guard("block building task");
         self.spawner.tasks.spawn_blocking(move || {
             let _guard = guard;
-            let built = builder.build(&order).inspect_err(|error| {
+            let built = builder.build(&request).inspect_err(|error| {
                 // After an instant build has failed, the batch is admitted. An ordinary build then
-                // reports any lasting error.
-                if order.batch.is_none() && !order.is_superseded(&Tip::of(&*builder.chain)) {
+                // reports any persistent error.
+                if request.batch.is_none() && !request.is_superseded(&Tip::of(&*builder.chain)) {
                     tracing::error!(
-                        %error, parent = %order.parent,
+                        %error, parent = %request.parent,
                         "failed to build a block; if this recurs, check this node with `blockraft status`"
                     );
                 }
@@ -412,7 +412,7 @@ impl ProducerTask {
 
 /// Waits until this node has applied all committed entries and checked its fitness, or until its
 /// term has ended.
-async fn pass_barrier(raft: &RaftNode, fitness: &Fitness, term: u64) -> Input {
+async fn pass_barrier(raft: &RaftNode, fitness: &Fitness, term: u64) -> Input<Client> {
     loop {
         match raft.barrier().await {
             Ok(_) => match fitness.check_now().await {
@@ -433,8 +433,8 @@ async fn pass_barrier(raft: &RaftNode, fitness: &Fitness, term: u64) -> Input {
     }
 }
 
-/// Runs `work`; if it may take milliseconds, after the thread's other tasks have moved to another
-/// thread.
+/// Runs `work` on this thread. If it may take milliseconds, the thread's other tasks first move to
+/// another thread.
 fn blocking_if<T>(is_long: bool, work: impl FnOnce() -> T) -> T {
     if is_long { tokio::task::block_in_place(work) } else { work() }
 }

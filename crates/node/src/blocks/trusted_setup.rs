@@ -1,4 +1,4 @@
-//! Loads the trusted setup of KZG before the first blob needs it.
+//! Loads the KZG trusted setup before the first blob needs it.
 
 use crate::chain::Chain;
 use blockraft_txpool::load_trusted_setup;
@@ -7,10 +7,11 @@ use std::{sync::Arc, thread, time::Duration};
 /// Time without new transactions after which the setup is loaded. Loading takes a core for about
 /// two seconds, which neither a start nor a short-lived process should pay for.
 const QUIET: Duration = Duration::from_secs(3);
-/// Number of such periods after which a busy node loads the setup anyway.
+/// Number of [`QUIET`] intervals after which a busy node loads the trusted setup anyway.
 const PERIOD_COUNT_MAX: usize = 20;
 
-/// Loads the setup at the first quiet moment, on a chain that has blobs or will have them.
+/// Loads the KZG trusted setup as soon as the node is idle, on a chain that has blobs or will have
+/// them.
 pub(crate) async fn preload(chain: Arc<Chain>) {
     if !chain.store.settings().spec().rules().preloads_trusted_setup {
         return;

@@ -1,4 +1,4 @@
-//! Connects the chain to Raft.
+//! Implements Raft's [`Application`] trait for the chain.
 
 mod replacement;
 
@@ -26,11 +26,12 @@ use std::{sync::Arc, time::Duration};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// Bytes of entries that are applied without a change of thread: about 30 transfers.
+/// Maximum total size of entries that are applied inline, without moving to another thread. It
+/// holds about 30 value transfers.
 const QUICK_BYTES_MAX: usize = 4096;
-/// Bytes of skipped entries that are read from the log at once.
+/// Maximum total size of the skipped entries that are read from the log at once.
 const REPLAY_BYTES_MAX: usize = 4 << 20;
-/// Pause between two checks that the log has written the skipped entries.
+/// Interval between checks that the log has written the skipped entries.
 const LOG_PAUSE: Duration = Duration::from_millis(5);
 
 /// Applies committed entries to the chain, with backpressure when persistence falls behind.
@@ -53,8 +54,8 @@ impl ChainApplication {
         })
     }
 
-    /// Installs state whose position lies within the gap, then applies the skipped entries after
-    /// it. Blocking.
+    /// Installs a state whose log position lies within the skipped entries, then applies the
+    /// skipped entries after it. Blocks the calling thread.
     pub(crate) fn close_gap(
         &self,
         state: Replacement,
@@ -93,7 +94,7 @@ impl ChainApplication {
         Ok(())
     }
 
-    /// Installs state, and returns its log index.
+    /// Installs another member's state, and returns the index of the last log entry applied to it.
     fn replace_state(&self, state: Replacement) -> Result<u64, NodeError> {
         let staged = state.prepare(&self.chain)?;
         let index = staged.store().applied().position.map_or(0, |position| position.index);
@@ -103,8 +104,8 @@ impl ChainApplication {
         Ok(index)
     }
 
-    /// Applies an entry. From the first one that needs a pruned block on, entries are skipped until
-    /// the state is pulled.
+    /// Applies or skips a committed entry. Once an entry needs a pruned block, it and all later
+    /// entries are skipped until a state transfer completes.
     fn apply_or_skip(&self, entry: AppliedEntry) -> Result<Output, NodeError> {
         let store = &self.chain.store;
         let position = entry.position;
@@ -144,17 +145,18 @@ impl ChainApplication {
         Ok(response)
     }
 
-    /// Returns whether `entry` begins a log that may not fit this member's genesis. That genesis
-    /// stems from the reset of a fork, which a retired chain may have made alone. Only a founder
-    /// knows that the log began on it.
+    /// Returns whether `entry` begins a log that may not fit this member's genesis. This applies if
+    /// the genesis stems from a fork reset, which may have happened only on a chain that is now
+    /// retired. Only a member that bootstrapped the cluster knows that the log began on that
+    /// genesis.
     fn is_of_another_genesis(&self, entry: &AppliedEntry) -> Result<bool, NodeError> {
         let store = &self.chain.store;
         let Payload::Membership(membership) = &entry.payload else { return Ok(false) };
         if store.applied_index().is_some() || !store.was_fork_reset() {
             return Ok(false);
         }
-        let founding = AppliedPosition { membership: membership.clone(), ..store.applied() };
-        Ok(!members_at(&founding)?.contains_key(&store.identity().node_id))
+        let bootstrap = AppliedPosition { membership: membership.clone(), ..store.applied() };
+        Ok(!members_at(&bootstrap)?.contains_key(&store.identity().node_id))
     }
 
     /// Returns the length of an entry that is cheap to apply if it is short: an admission, an

@@ -1,4 +1,4 @@
-//! Carries out the steps of a log entry on the trie, the pool and the store, and notifies
+//! Performs the steps of a log entry on the trie, the pool and the store, and notifies
 //! subscribers.
 //!
 //! Locks are acquired in one order: the trie, then the pool. Both are held until the store has the
@@ -15,11 +15,12 @@ use blockraft_replica::{
 };
 use std::sync::Arc;
 
-/// The notification and the response that remain of a stored step.
+/// The event to publish and the entry's result, if any, after a step has been stored.
 pub(super) type Stored = (Option<ChainEvent>, Option<EntryResult>);
 
 impl Chain {
-    /// Applies an entry without content: a leader's first, or a membership change.
+    /// Applies a log entry without application data: a new leader's blank entry, or a membership
+    /// change.
     pub(crate) fn apply_blank(&self, applied: AppliedPosition) {
         self.store.apply(AppliedStep::blank(applied));
         self.record_point();
@@ -52,16 +53,20 @@ impl Chain {
         position: LogPosition,
         bytes: &[u8],
     ) -> Result<EntryResult, NodeError> {
-        let own_entry = self.own_entries.take(bytes);
-        let is_own = own_entry.is_some();
-        let mut transition = match own_entry.map_or_else(|| LogEntry::decode(bytes), Ok) {
+        let cached_entry = self.own_entries.take(bytes);
+        let is_local_proposal = cached_entry.is_some();
+        let mut transition = match cached_entry.map_or_else(|| LogEntry::decode(bytes), Ok) {
             Ok(entry) => {
                 self.read_ahead.entry(&entry);
                 // The timeline of a block includes the admission of its transactions, so that is
                 // recorded first.
                 if let LogEntry::InstantBlock(entry) = &entry {
                     let transactions = entry.batch.transactions.iter();
-                    self.timelines.record_admission(transactions, position.index, is_own);
+                    self.timelines.record_admission(
+                        transactions,
+                        position.index,
+                        is_local_proposal,
+                    );
                 }
                 Transition::new(self, position, entry)?
             }
@@ -82,7 +87,9 @@ impl Chain {
             }
             events.extend(event);
             if head_change.is_none() {
-                events.drain(..).for_each(|event| self.publish(event, position.index, is_own));
+                events
+                    .drain(..)
+                    .for_each(|event| self.publish(event, position.index, is_local_proposal));
             }
             if appends {
                 self.trie.after_block()?;
@@ -102,7 +109,7 @@ impl Chain {
             });
             self.head_history.record_unwind(position.index, head, removed.unwrap_or_default());
         }
-        events.into_iter().for_each(|event| self.publish(event, position.index, is_own));
+        events.into_iter().for_each(|event| self.publish(event, position.index, is_local_proposal));
         Ok(result)
     }
 
@@ -144,7 +151,7 @@ impl Chain {
         let committed = self.timelines.committed(index, diff);
         let trie = match self.trie.apply(TrieUpdate { hash, header, diff }) {
             // The trie has verified the parent's root. The block's builder has applied it without
-            // this check, and is healed once the members have compared their chains.
+            // this check, and is repaired once the members have compared their chains.
             Err(error @ NodeError::WrongRoot { number, got, .. }) if number == header.number => {
                 return append
                     .rejection(self, got)?
@@ -200,10 +207,10 @@ impl Chain {
 
     /// Notifies subscribers of an event of the entry at `index`. A message without subscribers is
     /// dropped.
-    fn publish(&self, event: ChainEvent, index: u64, is_own: bool) {
+    fn publish(&self, event: ChainEvent, index: u64, is_local_proposal: bool) {
         match event {
             ChainEvent::Admitted { entered, executable } => {
-                self.timelines.record_admission(entered.iter(), index, is_own);
+                self.timelines.record_admission(entered.iter(), index, is_local_proposal);
                 if self.pending.receiver_count() > 0 && !executable.is_empty() {
                     let _ = self.pending.send(executable.into());
                 }

@@ -5,7 +5,7 @@ use super::{
     Chain,
     capacity::BlockCapacity,
     prefetch::Prefetched,
-    replay::{DeferredFeedback, StagedBlock},
+    staged_block::{DeferredFeedback, StagedBlock},
 };
 use crate::{
     clock::{Stopwatch, measure_run},
@@ -42,24 +42,24 @@ use std::{
 pub(crate) struct BlockOptions {
     /// The block time and the fee recipient, unless they are set for all members.
     pub(crate) local: LocalOptions,
-    /// Threads that make a block; as many as there are cores if absent.
+    /// Number of block-building threads. Defaults to the number of cores.
     pub(crate) threads: Option<usize>,
 }
 
 /// Builds and executes blocks on the chain's state.
 pub(crate) struct BlockBuilder {
     pub(crate) chain: Arc<Chain>,
-    /// The chain's rules, and the rules of payloads that follow from them.
+    /// Caches the chain spec for payloads, paired with the chain spec that it was derived from.
     payload_spec: Mutex<Option<(Arc<ChainSpec>, Arc<ChainSpec>)>>,
     pub(super) capacity: Mutex<BlockCapacity>,
-    /// The threads that make blocks. Senders are recovered on others, so that neither waits for the
-    /// other's queue.
+    /// The block-building threads. Sender recovery uses a different pool, so that neither queues
+    /// behind the other.
     pub(super) workers: Arc<ThreadPool>,
-    /// Codes that blocks ran.
+    /// Cache of the contract bytecode that recent blocks have executed.
     pub(crate) codes: CodeCache,
     /// A block that exceeds these limits is built again with fewer transactions.
     pub(super) limits: BlockLimits,
-    /// Ends transactions that run for too long while a block is built; the node ticks it every
+    /// Aborts transactions that run for too long while a block is built; the node ticks it every
     /// second.
     pub(crate) watchdog: Watchdog,
     /// The block of another chain that is being replayed.
@@ -78,14 +78,14 @@ impl fmt::Debug for BlockBuilder {
 /// Which members have the state of a payload's parent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ParentAccess {
-    /// All: the parent is in the chain.
+    /// The parent is a canonical block, so every member has its state.
     Everywhere,
-    /// Only this node: the parent is a payload that is not in the chain.
+    /// The parent is a non-canonical payload, so only this node has its state.
     OnlyHere,
 }
 
-/// Returns what other members must know to run parts of a block's first candidates, given their
-/// number.
+/// A callback that describes a block to the members that help to execute it. Its argument is the
+/// number of leading candidates that are distributed.
 type SourceOf<'a> = &'a dyn Fn(usize) -> BlockSource;
 
 /// Returns `source` if other members have the block's state, and otherwise the reason to run the
@@ -103,7 +103,7 @@ fn check_decodable(header: &Header) -> Result<(), NodeError> {
     }
 }
 
-/// Starts the threads that make blocks.
+/// Starts the pool of block-building threads.
 pub(super) fn workers(threads: Option<usize>) -> Result<ThreadPool, NodeError> {
     rayon::ThreadPoolBuilder::new()
         .num_threads(threads.unwrap_or_else(rayon::current_num_threads))
@@ -112,7 +112,7 @@ pub(super) fn workers(threads: Option<usize>) -> Result<ThreadPool, NodeError> {
         .map_err(|error| NodeError::Thread(std::io::Error::other(error)))
 }
 
-/// The rules of payloads: all of them are after the merge, wherever in the chain that was.
+/// Returns `spec` adjusted for payloads, which are all post-merge regardless of the merge's height.
 fn payload_spec(spec: &ChainSpec) -> ChainSpec {
     let mut config = spec.config().clone();
     config.terminal_total_difficulty.get_or_insert(U256::ZERO);
@@ -138,7 +138,7 @@ impl BlockBuilder {
         }
     }
 
-    /// The rules of a consensus client's payloads.
+    /// Returns the chain spec for a consensus client's payloads.
     pub(crate) fn payload_spec(&self) -> Arc<ChainSpec> {
         let settings = self.chain.store.settings();
         let mut cached = self.payload_spec.lock();
@@ -166,7 +166,7 @@ impl BlockBuilder {
         merged.map_or_else(|| spec.clone(), Arc::new)
     }
 
-    /// Lets other members execute parts of the blocks that this node makes from now on.
+    /// Lets other members execute parts of the blocks that this node builds from now on.
     pub(crate) fn share_out(&self, distributor: Distributor) {
         // The node calls this once.
         let _ = self.distributor.set(distributor);
@@ -177,7 +177,7 @@ impl BlockBuilder {
         self.distributor.get().map(Distributor::evidence).unwrap_or_default()
     }
 
-    /// Number of threads that make blocks.
+    /// Returns the number of block-building threads.
     pub(crate) fn threads(&self) -> usize {
         self.workers.current_num_threads()
     }
@@ -264,9 +264,9 @@ impl BlockBuilder {
         let state = state_after(view, plan.unapplied);
         // A read of a fork's state may be a request to its upstream.
         let prefetched = if base.is_none() { input.candidates } else { &[] };
-        let fitting =
+        let estimate =
             self.capacity.lock().fitting(prefetched, input.attributes.gas_limit, order.time_max);
-        let state = Prefetched::new(state, &prefetched[..fitting.count], &self.workers);
+        let state = Prefetched::new(state, &prefetched[..estimate.count], &self.workers);
         let state = RingBuffers::new(state, base.as_ref().map(|_| &input));
         let distribute = |block: &BlockInput<'_>| self.run_remotely(block, source, &state);
         let mut built = self.run_candidates(&input, distribute, order.time_max, &state)?;
@@ -281,13 +281,14 @@ impl BlockBuilder {
         parent: &Sealed<Header>,
         attributes: &BlockAttributes,
         candidates: &[Transaction],
-        (access, state): (ParentAccess, &impl StateReader),
+        availability: ParentAccess,
+        state: &impl StateReader,
     ) -> Result<BuiltBlock, ExecutionError> {
         let spec = &*self.payload_spec();
         let input = BuildInput { spec, parent, attributes, candidates };
         let source =
             |_: usize| BlockSource::Payload(Arc::new(next_header(spec, parent, attributes)));
-        let source = shared_if(access == ParentAccess::Everywhere, &source);
+        let source = shared_if(availability == ParentAccess::Everywhere, &source);
         self.run_candidates(
             &input,
             |block| self.run_remotely(block, source, state),
@@ -302,11 +303,12 @@ impl BlockBuilder {
         &self,
         input: BlockInput<'_>,
         early_outcomes: Vec<(usize, Outcome)>,
-        (access, state): (ParentAccess, &impl StateReader),
+        availability: ParentAccess,
+        state: &impl StateReader,
     ) -> Result<ExecutedBlock, ExecutionError> {
         let BlockInput { header, transactions, .. } = input;
         let source = |_: usize| BlockSource::Payload(Arc::new(header.clone()));
-        let source = shared_if(access == ParentAccess::Everywhere, &source);
+        let source = shared_if(availability == ParentAccess::Everywhere, &source);
         let (remote_outcomes, samples, dispatch) = self.run_remotely(&input, source, state);
         let early_count = early_outcomes.len();
         let planned = self.planned_options(&input, &dispatch);
@@ -318,8 +320,8 @@ impl BlockBuilder {
         let dispatch = Dispatch { kept, included, ..dispatch };
         // The cost model needs the time of the whole block, so that of the early transactions is
         // extrapolated.
-        let each_ns = time.wall_ns / (transactions.len() - early_count).max(1) as u64;
-        time.wall_ns = each_ns * transactions.len() as u64;
+        let per_tx_ns = time.wall_ns / (transactions.len() - early_count).max(1) as u64;
+        time.wall_ns = per_tx_ns * transactions.len() as u64;
         self.learn(
             transactions,
             &samples.into_feedback(&dispatch, &result.block.receipts, result.writes, time),
@@ -329,7 +331,8 @@ impl BlockBuilder {
     }
 
     /// Runs candidates on the parent's state until the block is full or `time_max` has passed.
-    /// `distribute` gets those that will probably fit, and may have other members run them.
+    /// `distribute` receives the candidates that will probably fit, and may have other members
+    /// execute them.
     pub(super) fn run_candidates(
         &self,
         input: &BuildInput<'_>,
@@ -340,21 +343,21 @@ impl BlockBuilder {
         let BuildInput { spec, parent, attributes, candidates: transactions } = *input;
         let header = &next_header(spec, parent, attributes);
         let stopwatch = Stopwatch::start();
-        let fitting = self.capacity.lock().fitting(transactions, header.gas_limit, time_max);
-        let shared = &transactions[..fitting.count];
+        let estimate = self.capacity.lock().fitting(transactions, header.gas_limit, time_max);
+        let shared = &transactions[..estimate.count];
         let block =
             BlockInput { spec, header, transactions: shared, ommers: &[], withdrawals: &[] };
         let (remote_outcomes, samples, dispatch) = distribute(&block);
         let is_distributed = dispatch.local_reason.is_none();
         // The remaining candidates wait for the next block: here they would run while the other
         // members are idle.
-        let is_cut = is_distributed && fitting.is_limited_by_time;
+        let is_cut = is_distributed && estimate.is_limited_by_time;
         let candidates = if is_cut { shared } else { transactions };
         let input = &BuildInput { candidates, ..*input };
         let watchdog = Some(self.watchdog.clone());
         let planned = self.planned_options(&block, &dispatch);
-        // The time begins here, so that outcomes which other members have computed are not thrown
-        // away.
+        // The time limit starts here, so that outcomes which other members have computed are not
+        // discarded.
         let running = Stopwatch::start();
         let deadline = time_max.map(|time| Deadline::new(move || running.elapsed() >= time));
         let options = ExecutionOptions { remote_outcomes, watchdog, deadline, ..planned };
@@ -374,14 +377,14 @@ impl BlockBuilder {
             block.transactions.iter().map(|tx| tx.gas_limit()).fold(0, u64::saturating_add);
         let mut capacity = self.capacity.lock();
         capacity.record_gas(gas_limits, block.gas_used);
-        let took = stopwatch.elapsed();
-        let is_overdue = time_max.is_some_and(|time_max| took > time_max);
-        capacity.record_time(gas_limits, (is_cut || is_overdue).then_some(took));
+        let elapsed = stopwatch.elapsed();
+        let is_overdue = time_max.is_some_and(|time_max| elapsed > time_max);
+        capacity.record_time(gas_limits, (is_cut || is_overdue).then_some(elapsed));
         Ok(block)
     }
 
     /// Runs and times a block on the workers. A single transaction runs on this thread, because
-    /// waking another takes longer than most.
+    /// waking a worker takes longer than most transactions do.
     pub(super) fn on_workers<T: Send>(
         &self,
         transactions: &[Transaction],
@@ -392,8 +395,8 @@ impl BlockBuilder {
         Ok((result?, time))
     }
 
-    /// Runs transactions on this node and other members before the block is built, if that pays.
-    /// Returns their outcomes by index.
+    /// Executes transactions speculatively on this node and other members before the block is
+    /// built, if that is predicted to be faster. Returns their outcomes by index.
     fn run_remotely(
         &self,
         input: &BlockInput<'_>,
@@ -412,8 +415,9 @@ impl BlockBuilder {
             source: source(input.transactions.len()),
             transactions: input.transactions.to_vec(),
         };
-        let run_own = |indices: &[usize]| execute_share(input, state, indices, self.code_options());
-        let (outcomes, dispatch) = distributor.run(work, &self.workers, run_own);
+        let run_local =
+            |indices: &[usize]| execute_share(input, state, indices, self.code_options());
+        let (outcomes, dispatch) = distributor.run(work, &self.workers, run_local);
         let (outcomes, samples) = self.workers.install(|| outcomes.decode());
         (outcomes, samples, dispatch)
     }
@@ -460,7 +464,8 @@ impl BlockBuilder {
         }
     }
 
-    /// Options with the code cache alone, for a share of a block.
+    /// Returns the default execution options with this builder's code cache, as used for a share of
+    /// a block.
     pub(crate) fn code_options(&self) -> ExecutionOptions {
         ExecutionOptions { code_cache: Some(self.codes.clone()), ..ExecutionOptions::default() }
     }

@@ -5,9 +5,10 @@ use alloy_consensus::Transaction as _;
 use blockraft_primitives::Transaction;
 use std::time::Duration;
 
-/// A ratio of one.
+/// The fixed-point value of a gas ratio of 1.
 const ONE: u64 = 1024;
-/// Upper bound of the ratio. A higher one would waste work on candidates that do not fit.
+/// Maximum ratio of summed gas limits to gas used. A higher one would waste work on candidates that
+/// do not fit.
 const RATIO_MAX: u64 = 2;
 
 /// Estimates the capacity of the next block from the last one, as a sum of gas limits.
@@ -19,7 +20,7 @@ pub(super) struct BlockCapacity {
     gas_per_second: Option<u64>,
 }
 
-/// The first candidates that a block will probably take.
+/// An estimate of how many leading candidates a block will include.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct FittingCandidates {
     pub(super) count: usize,
@@ -34,7 +35,7 @@ impl Default for BlockCapacity {
 }
 
 impl BlockCapacity {
-    /// Returns the candidates that will probably fit a block's gas limit and time limit.
+    /// Estimates how many candidates fit a block's gas limit and time limit.
     pub(super) fn fitting(
         &self,
         candidates: &[Transaction],
@@ -95,8 +96,8 @@ mod tests {
         let tx = tx.into_signed(Signature::test_signature()).into();
         let tx = Arc::new(Recovered::new_unchecked(tx, Address::ZERO));
         let candidates = vec![tx; 100];
-        let fitting = capacity.fitting(&candidates, gas, time_max);
-        (fitting.count, fitting.is_limited_by_time)
+        let estimate = capacity.fitting(&candidates, gas, time_max);
+        (estimate.count, estimate.is_limited_by_time)
     }
 
     #[test]

@@ -1,5 +1,5 @@
 //! Checks for the system contracts that process execution requests (EIP-7002, EIP-7251, EIP-8282)
-//! when a fork needing them is scheduled.
+//! when a hardfork that needs them is scheduled.
 
 use crate::error::NodeError;
 use alloy_hardforks::{EthereumHardfork, EthereumHardforks, ForkCondition};
@@ -8,7 +8,8 @@ use blockraft_execution::request_contracts;
 use blockraft_primitives::StateReader;
 use blockraft_storage::Store;
 
-/// Warns of [`missing_contracts`]: to other clients every block without them is invalid.
+/// Logs a warning for each missing system contract, because other clients reject every block
+/// without it.
 pub(super) fn warn_of_missing(store: &Store) -> Result<(), NodeError> {
     for address in missing_contracts(store)? {
         tracing::warn!(
@@ -20,19 +21,19 @@ pub(super) fn warn_of_missing(store: &Store) -> Result<(), NodeError> {
     Ok(())
 }
 
-/// The contracts that blocks call from Amsterdam on and that the head's state lacks; none if the
-/// fork is not scheduled.
+/// Returns the system contracts that Amsterdam requires and the head's state lacks. The result is
+/// empty if Amsterdam is not scheduled.
 pub(crate) fn missing_contracts(store: &Store) -> Result<Vec<Address>, NodeError> {
     let settings = store.settings();
     let spec = settings.spec();
-    let ForkCondition::Timestamp(begins) =
+    let ForkCondition::Timestamp(activation_time) =
         spec.ethereum_fork_activation(EthereumHardfork::Amsterdam)
     else {
         return Ok(Vec::new());
     };
     let view = store.view(store.head().number)?;
     let mut missing = Vec::new();
-    for &address in request_contracts(spec, begins) {
+    for &address in request_contracts(spec, activation_time) {
         if !view.account(address)?.is_some_and(|account| account.has_code()) {
             missing.push(address);
         }

@@ -1,12 +1,13 @@
-//! Reports that this node's state is not the chain's. The node keeps the evidence and ends, so that
-//! it does not serve, lead or work for others until its state is healed.
+//! Reports that this node's state has diverged from the committed chain. The node saves the
+//! evidence and exits, so that it does not serve, lead or work for others until its state is
+//! repaired.
 
 use crate::error::NodeError;
 use alloy_primitives::hex;
 use blockraft_storage::Store;
 use tokio::sync::watch;
 
-/// The first error that showed a wrong state.
+/// Records and publishes the first error that shows this node's state to be wrong.
 #[derive(Debug)]
 pub(crate) struct Divergence {
     store: Store,
@@ -25,7 +26,7 @@ impl Divergence {
         Self { store, found: watch::Sender::new(None) }
     }
 
-    /// Receives the error, once there is one.
+    /// Returns a receiver that gets the error's message once a wrong state is detected.
     pub(crate) fn subscribe(&self) -> watch::Receiver<Option<String>> {
         self.found.subscribe()
     }
@@ -47,9 +48,9 @@ impl Divergence {
             text.push_str(&format!("log entry {index} {}\n", hex::encode_prefixed(bytes)));
             name = format!("entry-{index}.txt");
         }
-        let kept = self.store.keep_evidence(&name, &text);
-        let place = kept.map(|path| path.map_or_else(String::new, |p| p.display().to_string()));
-        let evidence = place.unwrap_or_else(|error| format!("not kept: {error}"));
+        let saved = self.store.keep_evidence(&name, &text);
+        let location = saved.map(|path| path.map_or_else(String::new, |p| p.display().to_string()));
+        let evidence = location.unwrap_or_else(|error| format!("not kept: {error}"));
         tracing::error!(
             %error, head = head.number, evidence,
             "THIS NODE'S STATE IS WRONG: it does not match the committed chain, so the node stops serving; keep the \

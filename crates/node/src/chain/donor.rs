@@ -1,5 +1,5 @@
-//! Serves this member's state to members that pull it, and holds the history for as long as they
-//! ask.
+//! Serves this member's state to members that pull it, and retains the state history while their
+//! requests continue.
 
 use crate::peers::{
     pull::{Pull, chunk},
@@ -24,10 +24,10 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// Free space below which the history is pruned although a member pulls it.
+/// Free disk space below which the state history is pruned even during a state transfer.
 const HOLD_DISK_BYTES_MIN: u64 = 4 * LEADER_DISK_BYTES_MIN;
 
-/// The donor's side of all transfers.
+/// Serves the state transfer requests of other members.
 #[derive(Debug)]
 pub(crate) struct DonorService {
     store: Store,
@@ -42,7 +42,7 @@ pub(crate) struct DonorService {
 struct Session {
     donor: Arc<Donor>,
     asked_at: Instant,
-    /// The part that each member has begun to fetch, if it is longer than a chunk.
+    /// The part that each member is fetching, by node number, if it is longer than one chunk.
     long_parts: BTreeMap<u64, Bytes>,
 }
 
@@ -57,18 +57,19 @@ impl Session {
 }
 
 impl DonorService {
-    /// Holds the history at once if this member was a donor when it stopped.
+    /// Creates the service. If this member was a donor when it stopped, the state history is
+    /// retained from the start.
     pub(crate) fn new(store: Store) -> Self {
         let session = Mutex::new(store.was_donating().then(|| Session::begin(&store)));
         Self { store, session, is_suspended: AtomicBool::new(false) }
     }
 
-    /// Refuses all requests from now on, or serves them again.
+    /// Sets whether all state transfer requests are refused.
     pub(crate) fn set_suspended(&self, is_suspended: bool) {
         self.is_suspended.store(is_suspended, Ordering::Relaxed);
     }
 
-    /// Responds to a request. It blocks.
+    /// Responds to a member's state transfer request. Blocks the calling thread.
     pub(crate) fn serve(&self, peer: NodeId, request: &[u8]) -> Result<Bytes, HandlerError> {
         if self.is_suspended.load(Ordering::Relaxed) {
             return Err(HandlerError("this member waits for the state itself".to_owned()));
@@ -79,8 +80,8 @@ impl DonorService {
             let donor = self.with_session(|session| session.donor.clone());
             donor.serve(&request).map_err(|error| HandlerError(error.to_string()))?.encode().into()
         } else {
-            let begun = self.with_session(|session| session.long_parts.remove(&peer));
-            begun.ok_or_else(|| HandlerError("no part is begun".to_owned()))?
+            let partly_sent = self.with_session(|session| session.long_parts.remove(&peer));
+            partly_sent.ok_or_else(|| HandlerError("no part is begun".to_owned()))?
         };
         let (response, has_more) = chunk(&part, offset);
         if has_more {
@@ -90,13 +91,14 @@ impl DonorService {
         Ok(response)
     }
 
-    /// Releases the history once no member asks any more, or the disk is nearly full. It blocks.
+    /// Ends the session, and with it the retention of history, if requests have stopped or the disk
+    /// is nearly full. Blocks the calling thread.
     pub(crate) fn expire(&self) -> Result<(), StorageError> {
         let mut session = self.session.lock();
-        let Some(asked_at) = session.as_ref().map(|session| session.asked_at) else {
+        let Some(last_request_at) = session.as_ref().map(|session| session.asked_at) else {
             return Ok(());
         };
-        if asked_at.elapsed() < Duration::from_millis(TRANSFER_HOLD_MS) {
+        if last_request_at.elapsed() < Duration::from_millis(TRANSFER_HOLD_MS) {
             if self.store.disk_space()?.free >= HOLD_DISK_BYTES_MIN {
                 return Ok(());
             }
@@ -109,7 +111,7 @@ impl DonorService {
         self.store.set_donating(false)
     }
 
-    fn with_session<T>(&self, act: impl FnOnce(&mut Session) -> T) -> T {
+    fn with_session<T>(&self, action: impl FnOnce(&mut Session) -> T) -> T {
         let mut slot = self.session.lock();
         slot.take_if(|session| !session.donor.is_current());
         let session = slot.get_or_insert_with(|| {
@@ -123,6 +125,6 @@ impl DonorService {
             Session::begin(&self.store)
         });
         session.asked_at = Instant::now();
-        act(session)
+        action(session)
     }
 }

@@ -1,5 +1,5 @@
-//! The base of a fork: replacing it with the chain, and fetching a block's base values in bulk
-//! before the block is built.
+//! Manages a fork's access to its upstream state: replaces it when the chain is replaced, and
+//! fetches a block's base values in bulk before the block is built.
 
 use super::{BlockBuilder, Chain, apply::Stored};
 use crate::error::NodeError;
@@ -12,18 +12,18 @@ use blockraft_upstream::{Base, Key, Origin, Trial};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 impl Chain {
-    /// Returns the other chain's state, if this chain is a fork.
+    /// Returns the access to the upstream chain's state, if this chain is a fork.
     pub(crate) fn fork(&self) -> Option<Base> {
         self.base.read().clone()
     }
 
-    /// Notes the base that the store has been given.
+    /// Sets the access to the upstream chain's state. It must be the one that the store uses.
     pub(crate) fn set_fork(&self, base: Option<Base>) {
         *self.base.write() = base;
     }
 
-    /// Switches the store to pulled state. If a reset has moved the fork to another block, the base
-    /// is replaced with it.
+    /// Switches the store to pulled state. If a reset has moved the fork to another upstream block,
+    /// the fork's base is replaced too.
     pub(super) fn install_with_base(&self, staged: Staged) -> Result<(), NodeError> {
         let origin = Origin::of_genesis(&staged.store().genesis());
         let moved = self.fork().zip(origin).filter(|(old, new)| old.origin().hash != new.hash);
@@ -40,11 +40,12 @@ impl Chain {
     }
 
     /// Replaces the chain with a new one, or refuses if its base is missing. A temporary fork's
-    /// base comes from `next_base`, which keeps URLs out of the log. A persistent fork keeps its
-    /// upstream, so that the entry also applies after a crash.
+    /// base comes from [`Chain::next_base`], which keeps URLs out of the log. A persistent fork
+    /// keeps its upstream, so that the entry also applies after a crash.
     pub(super) fn restart(&self, restart: Restart) -> Result<Stored, NodeError> {
         let refuse = |reason| Ok(self.update(restart.refusal(reason)));
-        let (staged, origin) = (self.next_base.lock().take(), Origin::of_genesis(&restart.genesis));
+        let staged = self.next_base.lock().take();
+        let origin = Origin::of_genesis(&restart.genesis);
         let is_staged = staged.as_ref().map(|base| base.origin().hash)
             == origin.as_ref().map(|origin| origin.hash);
         let (base, hand_over) = match (self.fork().filter(Base::is_lasting), origin) {
@@ -101,14 +102,12 @@ impl BlockBuilder {
                 watchdog: Some(self.watchdog.clone()),
                 ..self.code_options()
             };
-            match (
-                build(&input, &RingBuffers::new(state, Some(&input)), options),
-                trial.take_missing(),
-            ) {
-                (Err(error @ ExecutionError::State(_)), missing) if missing.is_empty() => {
-                    Err(error.into())
-                }
-                (_, missing) => Ok(missing),
+            let state = RingBuffers::new(state, Some(&input));
+            let built = build(&input, &state, options);
+            let missing = trial.take_missing();
+            match built {
+                Err(error @ ExecutionError::State(_)) if missing.is_empty() => Err(error.into()),
+                _ => Ok(missing),
             }
         };
         let missing_for =
@@ -133,16 +132,16 @@ impl BlockBuilder {
                 .map(|tx| tx.signer())
                 .filter(|sender| !held.contains(sender))
                 .collect();
-            let mut lacking = Vec::new();
+            let mut missing_by_sender = Vec::new();
             for sender in &senders {
-                lacking.push((*sender, missing_for(&|other| other == *sender)?));
+                missing_by_sender.push((*sender, missing_for(&|other| other == *sender)?));
             }
-            lacking.retain(|(_, keys)| !keys.is_empty());
-            if lacking.is_empty() {
+            missing_by_sender.retain(|(_, keys)| !keys.is_empty());
+            if missing_by_sender.is_empty() {
                 // These keys are read only when the transactions run together.
-                lacking.extend(senders.last().map(|sender| (*sender, missing)));
+                missing_by_sender.extend(senders.last().map(|sender| (*sender, missing)));
             }
-            for (sender, keys) in lacking {
+            for (sender, keys) in missing_by_sender {
                 base.hold(sender, keys, &error);
                 held.insert(sender);
             }

@@ -2,8 +2,8 @@
 //! them unwinds, or because its genesis may not be the one on which the log began.
 //!
 //! The member keeps storing the log, so the cluster keeps its majority. Its state stays at the
-//! entry before the gap until a transfer brings a later one. The entries after that state are then
-//! applied from the log.
+//! entry before the gap until a state transfer brings a later one. The entries after that state are
+//! then applied from the log.
 
 use crate::error::NodeError;
 use blockraft_primitives::StateError;
@@ -18,20 +18,21 @@ pub(crate) struct Skipped {
     pub(crate) last: u64,
 }
 
-/// The gap between Raft's applied index and the store's.
+/// Tracks the skipped entries, which form a gap between the store's applied index and Raft's.
 #[derive(Debug)]
 pub(crate) struct Gap {
     skipped: watch::Sender<Option<Skipped>>,
-    /// Locked while entries are applied or state is installed. The transfer task does both when it
-    /// closes the gap.
+    /// Locked while entries are applied or state is installed. The state transfer task does both
+    /// when it closes the gap.
     applying: Mutex<()>,
-    /// The last log index at the start, and a hold that lasts until it is applied. The entries up
-    /// to it were proposed under the `--history` of the previous run, which may have been longer.
+    /// The last log index at startup, and a guard that retains the state history until that entry
+    /// is applied. The entries up to it were proposed under the `--history` of the previous run,
+    /// which may have been longer.
     replay_hold: Mutex<Option<(u64, HistoryHold)>>,
 }
 
 impl Gap {
-    /// Creates the empty gap of a member that starts.
+    /// Creates the tracker at startup, with no skipped entries.
     pub(crate) fn new(store: &Store) -> Result<Self, StorageError> {
         let applied = store.applied().position.map(|position| position.index);
         let last = store.raft_log().bounds()?.last.filter(|last| Some(*last) > applied);
@@ -42,7 +43,7 @@ impl Gap {
         })
     }
 
-    /// The skipped entries, if there are any.
+    /// Returns the range of skipped entries, if there are any.
     pub(crate) fn skipped(&self) -> Option<Skipped> {
         *self.skipped.borrow()
     }
@@ -58,18 +59,18 @@ impl Gap {
         self.applying.lock()
     }
 
-    /// Whether the next entry can be applied without waiting for [`Self::lock`].
+    /// Returns whether the next entry can be applied without waiting for [`Self::lock`].
     pub(super) fn is_idle(&self) -> bool {
         self.skipped().is_none() && !self.applying.is_locked()
     }
 
-    /// Opens or extends the gap with the entry at `index`.
+    /// Records that the entry at `index` was skipped.
     pub(super) fn skip(&self, index: u64) {
         let first = self.skipped().map_or(index, |skipped| skipped.first);
         self.skipped.send_replace(Some(Skipped { first, last: index }));
     }
 
-    /// Closes the gap, after state has been installed.
+    /// Forgets the skipped entries, after another member's state has been installed.
     pub(super) fn close(&self) {
         self.skipped.send_replace(None);
         *self.replay_hold.lock() = None;
@@ -81,7 +82,7 @@ impl Gap {
     }
 }
 
-/// Whether an error means that this member has pruned a block or a state.
+/// Returns whether an error means that this member has pruned a block or a state.
 pub(super) fn is_pruned(error: &NodeError) -> bool {
     matches!(error, NodeError::State(StateError::Pruned { .. }))
 }

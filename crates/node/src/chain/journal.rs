@@ -4,7 +4,8 @@ use super::Chain;
 use blockraft_membership::ChainPoint;
 
 impl Chain {
-    /// Returns the point that the store is at, which may lie within an entry.
+    /// Returns the store's applied log index and head block. An entry with several steps may be
+    /// only partly applied at that point.
     pub(crate) fn stored_point(&self) -> ChainPoint {
         loop {
             let applied = self.store.applied();
@@ -22,7 +23,7 @@ impl Chain {
         }
     }
 
-    /// Records the point after an entry that has just been applied.
+    /// Records the log index and the head block in the journal, after an entry has been applied.
     pub(super) fn record_point(&self) {
         let point = self.stored_point();
         self.journal.lock().record(point);

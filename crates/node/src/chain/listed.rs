@@ -9,34 +9,36 @@ use blockraft_primitives::{StateDiff, StateReader};
 use std::{sync::Arc, thread};
 
 impl BlockBuilder {
-    /// Executes a block using its access list, while running `beside` on its state diff. Returns
+    /// Executes a block using its access list, while running `on_diff` on its state diff. Returns
     /// `None` if the list does not match or the block is invalid; [`BlockBuilder::execute_payload`]
     /// determines which.
     pub(crate) fn execute_listed<T>(
         &self,
         input: BlockInput<'_>,
-        list: &BlockAccessList,
+        access_list: &BlockAccessList,
         state: &impl StateReader,
-        beside: impl FnOnce(&Arc<StateDiff>) -> Result<T, NodeError>,
+        on_diff: impl FnOnce(&Arc<StateDiff>) -> Result<T, NodeError>,
     ) -> Result<Option<(ExecutedBlock, T)>, NodeError> {
-        let codes = Some(self.codes.clone());
-        let read = self.workers.install(|| ListedBlock::read(input, list, state, codes));
-        let Some(listed) = read.map_err(ExecutionError::from)? else { return Ok(None) };
+        let code_cache = Some(self.codes.clone());
+        let read =
+            self.workers.install(|| ListedBlock::read(input, access_list, state, code_cache));
+        let Some(bal_block) = read.map_err(ExecutionError::from)? else { return Ok(None) };
         let execute = || {
             let running = Stopwatch::start();
-            let executed = self.workers.install(|| listed.execute());
+            let executed = self.workers.install(|| bal_block.execute());
             running.record_stage("execute");
             executed
         };
-        // Not on the workers themselves: a thread that holds the trie's lock may wait for them.
-        let (executed, done) = thread::scope(|scope| {
+        // `on_diff` must not run on the workers: a thread that holds the trie's lock may wait for
+        // them.
+        let (executed, output) = thread::scope(|scope| {
             let thread = thread::Builder::new().name("listed-block".to_owned());
             let executing = thread.spawn_scoped(scope, execute).map_err(NodeError::Thread)?;
-            let done = beside(listed.diff());
-            Ok::<_, NodeError>((executing.join().unwrap_or(None), done))
+            let output = on_diff(bal_block.diff());
+            Ok::<_, NodeError>((executing.join().unwrap_or(None), output))
         })?;
         match executed {
-            Some(executed) => Ok(Some((executed, done?))),
+            Some(executed) => Ok(Some((executed, output?))),
             None => Ok(None),
         }
     }

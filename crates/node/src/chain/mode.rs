@@ -21,8 +21,8 @@ pub(crate) enum ChainMode {
 }
 
 impl ChainMode {
-    /// The mode of a stored chain. The node's configuration and the genesis can each ask for the
-    /// Engine API or for development.
+    /// Determines the mode of a stored chain. Either the node's configuration or the genesis can
+    /// enable the Engine API or development mode.
     pub(crate) fn of(
         store: &Store,
         serves_engine_api: bool,
@@ -43,7 +43,7 @@ impl ChainMode {
         }
     }
 
-    /// Whether the leader builds every block from the pool.
+    /// Returns whether the leader builds every block from the pool.
     pub(crate) fn builds_blocks(self) -> bool {
         matches!(self, Self::Cluster | Self::Development)
     }

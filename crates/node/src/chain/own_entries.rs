@@ -1,5 +1,5 @@
-//! Entries that this node proposed as leader, kept decoded until they are applied, so that they are
-//! not decoded again.
+//! Caches the entries that this node proposed as leader until they are applied, so that they need
+//! not be decoded.
 //!
 //! An entry is recognised by the address of its bytes. They are kept alive here, so no other entry
 //! has that address. An entry that was read from disk has another one and is decoded.
@@ -12,12 +12,12 @@ use std::{collections::VecDeque, sync::Arc};
 /// Decoded entries that this node has proposed and not applied.
 #[derive(Debug, Default)]
 pub(crate) struct OwnEntries {
-    /// In the order in which they were proposed.
+    /// The encoded and the decoded form of each entry, in proposal order.
     entries: Mutex<VecDeque<(Bytes, LogEntry)>>,
 }
 
 impl OwnEntries {
-    /// Keeps an entry whose encoding is `bytes`. Call it in the order of the proposals.
+    /// Caches an entry whose encoding is `bytes`. Call it in the order of the proposals.
     pub(crate) fn keep(&self, bytes: Bytes, entry: LogEntry) {
         let mut entries = self.entries.lock();
         if entries.len() >= OWN_ENTRY_COUNT_MAX {
@@ -26,24 +26,29 @@ impl OwnEntries {
         entries.push_back((bytes, entry));
     }
 
-    /// Takes the entry with these bytes, if it was kept. Drops the entries before it: they were not
-    /// applied.
+    /// Removes and returns the entry with these bytes, if it is cached. Drops the entries before
+    /// it: they were not applied.
     pub(crate) fn take(&self, bytes: &[u8]) -> Option<LogEntry> {
         let mut entries = self.entries.lock();
-        let at = entries.iter().position(|(own, _)| std::ptr::eq::<[u8]>(&own[..], bytes))?;
+        let at = entries.iter().position(|(cached, _)| std::ptr::eq::<[u8]>(&cached[..], bytes))?;
         entries.drain(..=at).next_back().map(|(_, entry)| entry)
     }
 
-    /// Returns the state changes of the entry with these bytes, if it was kept and is an instant
+    /// Returns the state changes of the entry with these bytes, if it is cached and is an instant
     /// block.
     pub(crate) fn instant_diff(&self, bytes: &[u8]) -> Option<Arc<StateDiff>> {
-        match self.entries.lock().iter().find(|(own, _)| std::ptr::eq::<[u8]>(&own[..], bytes))? {
+        match self
+            .entries
+            .lock()
+            .iter()
+            .find(|(cached, _)| std::ptr::eq::<[u8]>(&cached[..], bytes))?
+        {
             (_, LogEntry::InstantBlock(entry)) => Some(entry.block.diff.clone()),
             _ => None,
         }
     }
 
-    /// Drops all kept entries once they are no longer being proposed.
+    /// Drops all cached entries once they are no longer being proposed.
     pub(crate) fn clear(&self) {
         self.entries.lock().clear();
     }
@@ -54,31 +59,31 @@ mod tests {
     use super::*;
     use blockraft_primitives::AdmitBatch;
 
-    fn keep(own: &OwnEntries) -> Bytes {
+    fn keep(cache: &OwnEntries) -> Bytes {
         let batch = AdmitBatch::default();
         let bytes = batch.encode_entry();
-        own.keep(bytes.clone(), LogEntry::Admit(batch));
+        cache.keep(bytes.clone(), LogEntry::Admit(batch));
         bytes
     }
 
     #[test]
     fn proposal_cache_returns_identical_entries_once_and_in_order() {
-        let own = OwnEntries::default();
-        let [first, second, third] = [(); 3].map(|()| keep(&own));
+        let cache = OwnEntries::default();
+        let [first, second, third] = [(); 3].map(|()| keep(&cache));
         let elsewhere = Bytes::copy_from_slice(&second);
-        assert_eq!(own.take(&elsewhere), None);
-        assert_eq!(own.take(&second), Some(LogEntry::Admit(AdmitBatch::default())));
-        assert_eq!(own.take(&second), None);
-        assert_eq!(own.take(&first), None, "it came to nothing");
-        own.clear();
-        assert_eq!(own.take(&third), None);
+        assert_eq!(cache.take(&elsewhere), None);
+        assert_eq!(cache.take(&second), Some(LogEntry::Admit(AdmitBatch::default())));
+        assert_eq!(cache.take(&second), None);
+        assert_eq!(cache.take(&first), None, "it came to nothing");
+        cache.clear();
+        assert_eq!(cache.take(&third), None);
     }
 
     #[test]
     fn proposal_cache_is_bounded() {
-        let own = OwnEntries::default();
-        let all: Vec<Bytes> = (0..=OWN_ENTRY_COUNT_MAX).map(|_| keep(&own)).collect();
-        assert_eq!(own.take(&all[0]), None);
-        assert!(own.take(&all[1]).is_some());
+        let cache = OwnEntries::default();
+        let all: Vec<Bytes> = (0..=OWN_ENTRY_COUNT_MAX).map(|_| keep(&cache)).collect();
+        assert_eq!(cache.take(&all[0]), None);
+        assert!(cache.take(&all[1]).is_some());
     }
 }

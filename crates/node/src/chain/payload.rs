@@ -22,67 +22,67 @@ impl Chain {
         };
         let payloads = read_back(is_named_payload, ENGINE_REORG_BLOCK_COUNT_MAX as usize)?;
         let heads = read_back(is_new_head, ENGINE_BUILD_COUNT_MAX)?;
-        let mut named = self.named.lock();
+        let mut submitted = self.named.lock();
         for record in payloads.into_iter().chain(heads.into_iter().rev()) {
             let bytes = application_part(&record.bytes).unwrap_or_default();
             match LogEntry::decode(bytes).map_err(ReplicaError::from)? {
-                LogEntry::NamedPayload(payload) => named.insert(*payload),
-                LogEntry::NewHead(head) => head.build.into_iter().for_each(|b| named.begin(b)),
+                LogEntry::NamedPayload(payload) => submitted.insert(*payload),
+                LogEntry::NewHead(head) => head.build.into_iter().for_each(|b| submitted.begin(b)),
                 _ => {}
             }
         }
-        named.prune(self.store.head().number);
+        submitted.prune(self.store.head().number);
         Ok(())
     }
 }
 
 impl HeadTrie {
-    /// The state root after `diff` on the end of `branch`. `seal` turns it into the hash of the
-    /// payload. If the payload stands on the head, its changes stay in the trie: it will probably
-    /// become the next block.
+    /// Returns the state root after applying `diff` at the tip of `branch`. `seal` derives the
+    /// payload's hash from that root. If the payload extends the head, its changes stay in the
+    /// trie: it will probably become the next block.
     pub(crate) fn root_after(
         &self,
         branch: &Branch,
         diff: &Arc<StateDiff>,
         seal: impl FnOnce(B256) -> B256,
     ) -> Result<B256, NodeError> {
-        let mut slot = self.lock();
+        let mut cell = self.lock();
         let head = self.store.head();
         // The blocks of a followed chain become the head in batches.
         let is_next = branch.payloads.is_empty() || self.store.settings().is_following();
         if is_next && branch.ancestor.1 == head.hash() {
             let blocks = branch.payloads.iter().map(|it| (it.header.hash(), &it.entry.diff));
-            self.advance_to(&mut slot, blocks)?;
-            let trie = slot.trie()?;
+            self.advance_to(&mut cell, blocks)?;
+            let trie = cell.trie()?;
             trie.push(diff)?;
             let root = trie.root();
-            slot.note_ahead(seal(root), diff.clone());
+            cell.note_ahead(seal(root), diff.clone());
             return Ok(root);
         }
-        self.revert_pending(&mut slot)?;
+        self.revert_pending(&mut cell)?;
         let (number, hash) = branch.ancestor;
         if self.store.header(number)?.is_none_or(|header| header.hash() != hash) {
             return Err(ReplicaError::HeadMoved { got: head.hash(), expected: hash }.into());
         }
         let view = self.store.view_with(head.number, None)?;
-        let back = if number < head.number {
+        let unwind_diff = if number < head.number {
             Some(self.store.changes_since(number, ENGINE_PAYLOAD_KEY_COUNT_MAX)?)
         } else {
             None
         };
         let on_branch = branch.payloads.iter().map(|payload| &payload.entry.diff);
-        let forth: Vec<&StateDiff> = back.iter().chain(on_branch).chain([&**diff]).collect();
+        let diffs: Vec<&StateDiff> = unwind_diff.iter().chain(on_branch).chain([&**diff]).collect();
         let undo =
-            forth.iter().map(|diff| values_at(&view, diff)).collect::<Result<Vec<_>, _>>()?;
-        let trie = slot.trie()?;
-        forth.into_iter().try_for_each(|diff| trie.push(diff))?;
+            diffs.iter().map(|diff| values_at(&view, diff)).collect::<Result<Vec<_>, _>>()?;
+        let trie = cell.trie()?;
+        diffs.into_iter().try_for_each(|diff| trie.push(diff))?;
         let root = trie.root();
         seal(root);
         undo.iter().try_for_each(|diff| trie.push(diff))?;
         // This does not undo a diff that removes slots without naming them (a self-destruct before
         // Cancun).
         if trie.root() != head.state_root {
-            self.reopen(&mut slot)?;
+            self.reopen(&mut cell)?;
         }
         Ok(root)
     }

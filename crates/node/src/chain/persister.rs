@@ -16,7 +16,7 @@ const INTERVAL: Duration = Duration::from_millis(500);
 /// a large state a short batch copies a page for nearly every key; a longer one has several keys on
 /// each.
 const BATCH_TIME_FACTOR: u32 = 10;
-/// Upper bound of the batching time.
+/// The longest time for which blocks accumulate under load before they are written.
 const BATCH_TIME_MAX: Duration = Duration::from_secs(4);
 /// Bytes of the trie's memory limit per pending changed key. A pending key takes about 1 KiB with
 /// its transaction, so together they may use an additional fifth of that limit.
@@ -31,30 +31,32 @@ const ROUNDS_WITHOUT_BLOCK_MAX: u32 = 10;
 const IDLE_TIME_MAX: Duration = Duration::from_secs(30);
 /// The number of empty blocks that are written without further delay.
 const IDLE_BLOCK_COUNT_MAX: usize = 32;
-/// How long a full disk is left alone before the next attempt.
+/// Delay before a write is retried after the disk was full.
 const FULL_DISK_PAUSE: Duration = Duration::from_secs(2);
 
-/// Threads that write shards at once.
+/// Maximum number of threads that write shards concurrently.
 const WRITER_COUNT_MAX: usize = 4;
 
-/// Messages between the persister and the threads that wait for it.
+/// Writes applied blocks to disk in the background, and blocks the applying thread while the
+/// backlog is too large.
 #[derive(Debug, Default)]
 pub(crate) struct Persistence {
     state: Mutex<State>,
     /// Wakes the persister.
     wanted: Condvar,
-    /// Wakes threads that wait for room.
+    /// Wakes the threads that wait for the backlog to shrink.
     persisted: Condvar,
     is_full: AtomicBool,
 }
 
+/// Pending requests to the persister thread.
 #[derive(Debug, Default)]
 struct State {
     hurry: bool,
     stop: bool,
 }
 
-/// Decides whether a write is postponed.
+/// Decides whether a write to disk is postponed under load, so that it covers more blocks.
 #[derive(Debug)]
 struct WriteBatching {
     key_count_max: usize,
@@ -70,14 +72,16 @@ impl WriteBatching {
         Self { key_count_max: keys.max(BATCH_KEY_COUNT_MIN), time: Duration::ZERO, blocks: 0 }
     }
 
-    /// Returns whether blocks keep coming and more may wait. The last write began `elapsed` ago.
+    /// Returns whether to postpone the write, because the backlog is still growing and within its
+    /// limits. The last write began `elapsed` ago.
     fn should_wait(&mut self, elapsed: Duration, Backlog { blocks, keys }: Backlog) -> bool {
         let has_grown = blocks > std::mem::replace(&mut self.blocks, blocks);
         has_grown && elapsed < self.time && keys < self.key_count_max
     }
 
-    fn note_write(&mut self, took: Duration) {
-        (self.time, self.blocks) = ((took * BATCH_TIME_FACTOR).min(BATCH_TIME_MAX), 0);
+    fn note_write(&mut self, write_duration: Duration) {
+        self.time = (write_duration * BATCH_TIME_FACTOR).min(BATCH_TIME_MAX);
+        self.blocks = 0;
     }
 }
 
@@ -88,7 +92,8 @@ struct IdleBackoff {
 }
 
 impl IdleBackoff {
-    /// Returns whether a backlog of `blocks` may wait. The last write began `elapsed` ago.
+    /// Returns whether to postpone writing a backlog of `blocks`. The last write began `elapsed`
+    /// ago.
     fn should_wait(&mut self, elapsed: Duration, blocks: usize, is_idle: bool) -> bool {
         if is_idle && elapsed < self.time && blocks < IDLE_BLOCK_COUNT_MAX {
             return true;
@@ -103,9 +108,9 @@ impl IdleBackoff {
 }
 
 impl Persistence {
-    /// Persists every half second (less often under load or while idle), or when hurried, until
-    /// stopped; then once more. A full disk stops persisting, and with it applying, until there is
-    /// room.
+    /// Runs the persister until it is stopped, and then persists once more. It writes every half
+    /// second (less often under load or while idle), or on request. A full disk pauses persisting,
+    /// and with it applying, until there is free space.
     pub(crate) fn run(&self, store: &Store, trie_memory_bytes: usize) -> Result<(), NodeError> {
         // Use a dedicated pool, so that disk waits never block threads that execute blocks.
         let pool = rayon::ThreadPoolBuilder::new()
@@ -114,25 +119,25 @@ impl Persistence {
             .build()
             .map_err(|error| NodeError::Thread(std::io::Error::other(error)))?;
         let mut rounds = 0;
-        let mut began = Stopwatch::start();
+        let mut since_last_write = Stopwatch::start();
         let mut batching = WriteBatching::new(trie_memory_bytes);
         let mut idle = IdleBackoff::default();
         loop {
-            let State { hurry, stop: stopping } = self.wait(INTERVAL);
-            let elapsed = began.elapsed();
+            let State { hurry: persist_now, stop: stopping } = self.wait(INTERVAL);
+            let elapsed = since_last_write.elapsed();
             let backlog = store.backlog();
-            if !hurry
+            if !persist_now
                 && !stopping
                 && (batching.should_wait(elapsed, backlog)
                     || idle.should_wait(elapsed, backlog.blocks, store.has_idle_backlog()))
             {
                 continue;
             }
-            began = Stopwatch::start();
-            let everything = stopping || rounds >= ROUNDS_WITHOUT_BLOCK_MAX;
-            let persist = || if everything { store.persist() } else { store.persist_blocks() };
+            since_last_write = Stopwatch::start();
+            let persists_all = stopping || rounds >= ROUNDS_WITHOUT_BLOCK_MAX;
+            let persist = || if persists_all { store.persist() } else { store.persist_blocks() };
             match pool.install(persist) {
-                Ok(persisted) if everything || persisted.blocks > 0 => rounds = 0,
+                Ok(persisted) if persists_all || persisted.blocks > 0 => rounds = 0,
                 Ok(_) => rounds += 1,
                 Err(error) if error.is_full() && !stopping => {
                     tracing::error!(
@@ -146,7 +151,7 @@ impl Persistence {
                 }
                 Err(error) => return Err(error.into()),
             }
-            batching.note_write(began.elapsed());
+            batching.note_write(since_last_write.elapsed());
             self.set_full(false);
             metrics::gauge!("blockraft_storage_backlog_blocks").set(store.backlog().blocks as f64);
             self.persisted.notify_all();
@@ -175,13 +180,13 @@ impl Persistence {
         State { hurry: std::mem::take(&mut state.hurry), stop: state.stop }
     }
 
-    /// Persist soon.
+    /// Requests a write without the usual batching delay.
     pub(crate) fn persist_soon(&self) {
         self.state.lock().hurry = true;
         self.wanted.notify_one();
     }
 
-    /// Persist a last time, then end.
+    /// Requests a final write, after which the persister exits.
     pub(crate) fn stop(&self) {
         self.state.lock().stop = true;
         self.wanted.notify_one();
@@ -202,7 +207,7 @@ impl Persistence {
     }
 }
 
-/// Returns whether more may be applied before the next persist.
+/// Returns whether the backlog of unpersisted blocks is small enough to apply another entry.
 pub(crate) fn has_room(store: &Store) -> bool {
     let backlog = store.backlog();
     backlog.blocks < OVERLAY_BLOCK_COUNT_MAX && backlog.keys < OVERLAY_KEY_COUNT_MAX
@@ -212,8 +217,8 @@ pub(crate) fn has_room(store: &Store) -> bool {
 mod tests {
     use super::*;
 
-    /// Rounds that pass after a write of `write_ms`, when each round adds a block with `keys`, up
-    /// to `block_count` blocks.
+    /// Returns the number of rounds until the next write, after one that took `write_ms`. Each
+    /// round adds a block with `keys` keys, up to `block_count` blocks.
     fn rounds(trie_mib: usize, write_ms: u64, keys: usize, block_count: usize) -> u32 {
         let mut batching = WriteBatching::new(trie_mib << 20);
         batching.note_write(Duration::from_millis(write_ms));

@@ -14,11 +14,12 @@ const THREAD_COUNT_MAX: usize = 8;
 /// The fewest transactions of an entry that are worth waking the threads.
 const TX_COUNT_MIN: usize = 512;
 
-/// The threads of a node that has enough cores.
+/// The threads that apply large log entries to the transaction pool. Only a node with enough cores
+/// has them.
 pub(super) struct PoolThreads(ThreadPool);
 
 impl PoolThreads {
-    /// Starts the threads of a node that builds blocks on `block_threads` threads.
+    /// Starts the threads, or returns `None` if the node has too few block-building threads.
     pub(super) fn start(block_threads: usize) -> Result<Option<Self>, NodeError> {
         if block_threads < THREAD_COUNT_MIN {
             return Ok(None);

@@ -1,6 +1,6 @@
-//! Reads the accounts of a block's transfers before it is executed.
+//! Reads the accounts of a block's value transfers before the block is executed.
 //!
-//! Transfers run on one thread, and most of their time is the reading of two accounts. Those are
+//! Value transfers run on one thread, and spend most of their time reading two accounts. Those are
 //! known in advance, so all threads read them in batches.
 
 use alloy_consensus::Transaction as _;
@@ -13,18 +13,18 @@ use rayon::{ThreadPool, prelude::*};
 
 /// The fewest candidates for which accounts are prefetched.
 const CANDIDATE_COUNT_MIN: usize = 64;
-/// Accounts that a thread reads at once.
+/// Number of accounts that a thread reads in one batch.
 const CHUNK_LEN: usize = 512;
 
-/// A state with some of its accounts in memory.
+/// A state reader that serves prefetched accounts from memory.
 pub(super) struct Prefetched<S> {
     state: S,
     accounts: AddressMap<Option<Account>>,
 }
 
 impl<S: StateReader> Prefetched<S> {
-    /// Reads the senders and recipients of the candidates without calldata. Errors are left to the
-    /// reads of execution.
+    /// Reads the senders and recipients of the candidates without calldata. Read errors are ignored
+    /// here, because execution repeats those reads and reports them.
     pub(super) fn new(state: S, candidates: &[Transaction], workers: &ThreadPool) -> Self {
         let mut accounts = AddressMap::default();
         if candidates.len() >= CANDIDATE_COUNT_MIN {

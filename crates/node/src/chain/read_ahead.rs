@@ -4,8 +4,8 @@
 //! is larger than memory, that wait is most of a block's time. The prefetched values are discarded:
 //! no outcome depends on it.
 //!
-//! The slots of a call are found by trial runs when it is admitted. Pages from disk pay for the gas
-//! of these runs, so a node whose state is in memory makes none.
+//! The slots of a call are found by trial runs when it is admitted. Their gas budget grows with the
+//! pages read from disk, so a node whose state is in memory makes no trial runs.
 
 mod trial;
 
@@ -24,43 +24,44 @@ use std::{
 use tokio::runtime::Handle;
 use trial::Pass;
 
-/// Reads that wait for the disk at once.
+/// Maximum number of reader threads, and thus of concurrent disk reads.
 const READER_COUNT_MAX: usize = 16;
-/// Jobs that wait for a reader. The keys of further ones are read when they are needed.
+/// Maximum number of queued read-ahead jobs. Further keys are read only when they are needed.
 const QUEUE_LEN_MAX: usize = 100_000;
 /// Interval between checks of whether pages are being read from disk.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// With more keys for each page from disk, reading every key twice costs more than it saves.
+/// Number of keys used per page read from disk above which read-ahead is off, because reading every
+/// key twice then costs more than it saves.
 const KEYS_PER_PAGE_MAX: u64 = 32;
-/// The gas of a plain transfer, which runs no code.
+/// The gas of a plain value transfer, which runs no code.
 const TRANSFER_GAS: u64 = 21_000;
-/// Calls that wait for a trial run. Further ones get none.
+/// Maximum number of contract calls that wait for a trial run. Further calls get none.
 const CALL_COUNT_MAX: usize = 4096;
-/// The gas of trial runs that each page from disk allows. It takes about as long as the wait for
-/// the page.
+/// Gas added to the trial run budget for each page read from disk. Executing it takes about as long
+/// as reading the page.
 const TRIAL_GAS_PER_PAGE: u64 = 1 << 17;
-/// The most gas that trial runs may use after the last page from disk, apart from the runs under
-/// way.
+/// Maximum gas budget of trial runs, not counting the runs in progress.
 const TRIAL_GAS_MAX: u64 = 1 << 27;
 
-/// An account, or one of its slots.
+/// A state key to prefetch: an account, or one of its storage slots.
 type Key = (Address, Option<U256>);
 
-/// The work of a reader thread.
+/// A task for a read-ahead thread.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Job {
-    /// Reads a key.
+    /// Reads an account or a storage slot.
     Read(Key),
     /// Reads the pages that the state root needs when a slot changes.
     TrieNodes(Address, U256),
-    /// Runs a call on trial.
+    /// Executes a contract call to find the slots that it uses, and discards the result.
     Trial(Transaction, Pass),
 }
 
-/// Runs a job, and returns the jobs that follow from it.
+/// A function that runs a read-ahead job and returns its follow-up jobs.
 type RunJob = Box<dyn Fn(Job) -> Vec<Job> + Send + Sync>;
 
-/// Reads ahead while pages come from disk; else it does nothing. It is idle until [`Self::start`].
+/// Prefetches state into the page cache, but only while reads are reaching the disk. It is idle
+/// until [`Self::start`].
 #[derive(Default)]
 pub(crate) struct ReadAhead(OnceLock<(Arc<Readers>, Arc<Mutex<DiskGauge>>)>);
 
@@ -84,49 +85,50 @@ struct Queue {
 /// used.
 struct DiskGauge {
     checked: Stopwatch,
-    /// The process's count at the last check.
+    /// Number of pages that the process had read from disk at the last check.
     page_count: u64,
-    /// Keys since then.
+    /// Number of state keys used since the last check.
     key_count: u64,
     is_reading: bool,
     /// The gas that trial runs may still use. It outlasts `is_reading`, because calls are admitted
     /// between the reads of blocks.
     trial_gas: u64,
-    /// The process's count when `trial_gas` was last raised.
+    /// Number of pages that the process had read from disk when `trial_gas` was last raised.
     credited_page_count: u64,
 }
 
 impl ReadAhead {
-    /// Begins to read from this store. Call it within the runtime.
+    /// Enables read-ahead on `store`. Must be called within the tokio runtime.
     pub(crate) fn start(&self, store: Store, spawner: Spawner) {
-        let gauge = Arc::new(Mutex::new(DiskGauge::new(page_read_count())));
-        let shared = gauge.clone();
+        let detector = Arc::new(Mutex::new(DiskGauge::new(page_read_count())));
+        let shared = detector.clone();
         let run = move |job| run_job(&store, &shared, job, page_read_count);
-        self.0.get_or_init(|| (Readers::new(Box::new(run), spawner), gauge));
+        self.0.get_or_init(|| (Readers::new(Box::new(run), spawner), detector));
     }
 
-    /// Reads the senders of transactions but the first, which the caller is about to read itself.
+    /// Prefetches the accounts of all senders except the first, which the caller is about to read
+    /// itself.
     pub(super) fn senders(&self, transactions: &[Transaction]) {
         let runs = transactions.chunk_by(|a, b| a.signer() == b.signer());
         let keys = runs.skip(1).map(|run| (run[0].signer(), None));
         self.request(transactions.len(), keys);
     }
 
-    /// Reads the senders and recipients of the transactions that an entry admits, and the slots of
-    /// its calls.
+    /// Prefetches the senders and recipients of the transactions that an entry admits, and the
+    /// slots of its calls.
     pub(super) fn entry(&self, entry: &LogEntry) {
         let LogEntry::Admit(AdmitBatch { transactions }) = entry else { return };
         self.senders(transactions);
         let recipients = transactions.iter().filter_map(|tx| Some((tx.to()?, None)));
         self.request(transactions.len(), recipients);
-        if let Some((readers, gauge)) = self.0.get()
-            && gauge.lock().trial_gas > 0
+        if let Some((readers, detector)) = self.0.get()
+            && detector.lock().trial_gas > 0
         {
             readers.add(std::iter::empty(), transactions);
         }
     }
 
-    /// Reads the keys that a block changes.
+    /// Prefetches the state keys that a block changes.
     pub(super) fn diff(&self, diff: &StateDiff) {
         let keys = diff.accounts.iter().flat_map(|account| {
             let slots = account.storage.iter().map(|change| Some(change.slot));
@@ -135,20 +137,25 @@ impl ReadAhead {
         self.request(diff.key_count(), keys);
     }
 
-    /// Queues keys for prefetching if it is active. `count` estimates their number; otherwise
-    /// `keys` is not iterated.
+    /// Queues `keys` for prefetching if the page cache is cold; otherwise they are not iterated.
+    /// `count` estimates their number.
     fn request(&self, count: usize, keys: impl Iterator<Item = Key>) {
-        if let Some((readers, gauge)) = self.0.get()
-            && gauge.lock().add_keys(count)
+        if let Some((readers, detector)) = self.0.get()
+            && detector.lock().add_keys(count)
         {
             readers.add(keys.map(Job::Read), &[]);
         }
     }
 }
 
-/// Runs a job, and returns the jobs that follow from it. Errors are ignored, because the real read
+/// Runs a read-ahead job and returns its follow-up jobs. Errors are ignored, because the real read
 /// will report them.
-fn run_job(store: &Store, gauge: &Mutex<DiskGauge>, job: Job, page_count: fn() -> u64) -> Vec<Job> {
+fn run_job(
+    store: &Store,
+    detector: &Mutex<DiskGauge>,
+    job: Job,
+    page_count: fn() -> u64,
+) -> Vec<Job> {
     match job {
         Job::Read((address, slot)) => {
             // A fork's base state is not on this disk.
@@ -158,11 +165,11 @@ fn run_job(store: &Store, gauge: &Mutex<DiskGauge>, job: Job, page_count: fn() -
             });
         }
         Job::TrieNodes(address, slot) => drop(store.trie().prefetch_slot(&address, slot)),
-        Job::Trial(tx, pass) => {
+        Job::Trial(tx, mode) => {
             let page_count = page_count();
-            if gauge.lock().credit(page_count) > 0 || pass == Pass::Read {
-                let (jobs, gas) = trial::run(store, &tx, pass);
-                gauge.lock().charge(gas);
+            if detector.lock().credit(page_count) > 0 || mode == Pass::Read {
+                let (jobs, gas) = trial::run(store, &tx, mode);
+                detector.lock().charge(gas);
                 return jobs;
             }
         }
@@ -175,7 +182,8 @@ impl Readers {
         Arc::new(Self { run_job, spawner, runtime: Handle::current(), queue: Mutex::default() })
     }
 
-    /// Queues as many of `jobs`, and of the calls among `transactions`, as fit.
+    /// Queues `jobs` and the contract calls among `transactions`, up to the queue's limits, and
+    /// spawns readers for them.
     fn add(self: &Arc<Self>, jobs: impl Iterator<Item = Job>, transactions: &[Transaction]) {
         let is_call = |tx: &&Transaction| {
             (TRANSFER_GAS + 1..=trial::GAS_LIMIT_MAX).contains(&tx.gas_limit()) && tx.to().is_some()
@@ -200,14 +208,15 @@ impl Readers {
 
     fn run(self: &Arc<Self>) {
         while let Some(job) = self.next() {
-            let following = (self.run_job)(job);
-            if !following.is_empty() {
-                self.add(following.into_iter(), &[]);
+            let follow_ups = (self.run_job)(job);
+            if !follow_ups.is_empty() {
+                self.add(follow_ups.into_iter(), &[]);
             }
         }
     }
 
-    /// The next job for a reader. Without one, the reader counts as gone.
+    /// Returns a reader's next job. If there is none, the reader is no longer counted and must
+    /// exit.
     fn next(&self) -> Option<Job> {
         let mut queue = self.queue.lock();
         let job = queue.jobs.pop_front();
@@ -219,10 +228,11 @@ impl Readers {
 }
 
 impl DiskGauge {
-    /// Creates the gauge of a process that has read `page_count` pages. They pay for trial runs,
-    /// since a start with a cold page cache is followed by cold calls.
+    /// Creates the detector for a process that has read `page_count` pages from disk. They count
+    /// towards the trial run budget, since a start with a cold page cache is followed by cold
+    /// calls.
     fn new(page_count: u64) -> Self {
-        let mut gauge = Self {
+        let mut detector = Self {
             checked: Stopwatch::start(),
             page_count,
             key_count: 0,
@@ -230,8 +240,8 @@ impl DiskGauge {
             trial_gas: 0,
             credited_page_count: 0,
         };
-        gauge.credit(page_count);
-        gauge
+        detector.credit(page_count);
+        detector
     }
 
     /// Adds gas for the pages that were read since the last call, and returns the gas that trial
@@ -247,7 +257,7 @@ impl DiskGauge {
         self.trial_gas = self.trial_gas.saturating_sub(gas);
     }
 
-    /// Counts keys, and returns whether to read them ahead.
+    /// Records the use of `count` state keys, and returns whether to prefetch them.
     fn add_keys(&mut self, count: usize) -> bool {
         if self.checked.elapsed() >= CHECK_INTERVAL {
             self.check(page_read_count());
@@ -259,7 +269,9 @@ impl DiskGauge {
     fn check(&mut self, page_count: u64) {
         let pages = page_count.saturating_sub(self.page_count);
         self.is_reading = pages * KEYS_PER_PAGE_MAX > self.key_count;
-        (self.checked, self.page_count, self.key_count) = (Stopwatch::start(), page_count, 0);
+        self.checked = Stopwatch::start();
+        self.page_count = page_count;
+        self.key_count = 0;
         self.credit(page_count);
     }
 }
@@ -270,15 +282,15 @@ mod tests {
     use parking_lot::RwLock;
     use tokio::sync::mpsc;
 
-    /// Adds more keys than fit while the disk hangs, and returns those that were read once it went
-    /// on.
+    /// Adds more keys than fit while the disk hangs, and returns those that were read after it
+    /// resumed.
     async fn read_after_a_hang(spawner: Spawner, meanwhile: impl FnOnce()) -> Vec<Key> {
         let disk = Arc::new(RwLock::new(()));
-        let (begun, mut reads) = mpsc::unbounded_channel();
+        let (started, mut reads) = mpsc::unbounded_channel();
         let hanging = disk.clone();
         let read = move |job| {
             let Job::Read(key) = job else { unreachable!("only keys are queued") };
-            begun.send(key).unwrap();
+            started.send(key).unwrap();
             drop(hanging.read());
             Vec::new()
         };
@@ -309,13 +321,13 @@ mod tests {
 
     #[test]
     fn prefetch_runs_only_while_many_reads_hit_disk() {
-        let mut gauge = DiskGauge::new(500);
+        let mut detector = DiskGauge::new(500);
         for (keys, pages, is_reading) in
             [(0, 0, false), (2_000, 10, false), (2_000, 400, true), (2, 1, true), (2, 0, false)]
         {
-            gauge.key_count += keys;
-            gauge.check(gauge.page_count + pages);
-            assert_eq!(gauge.is_reading, is_reading, "{pages} pages for {keys} keys");
+            detector.key_count += keys;
+            detector.check(detector.page_count + pages);
+            assert_eq!(detector.is_reading, is_reading, "{pages} pages for {keys} keys");
         }
     }
 
@@ -323,13 +335,13 @@ mod tests {
     fn cache_prewarming_spends_gas_only_in_proportion_to_pages_read_from_disk() {
         let dir = tempfile::tempdir().unwrap();
         let store = trial::tests::store(&dir);
-        let gauge = Mutex::new(DiskGauge::new(0));
+        let detector = Mutex::new(DiskGauge::new(0));
         let calls_run = |page_count: fn() -> u64| {
             let runs = |_: &u32| {
                 let mut jobs = vec![Job::Trial(trial::tests::call(3, 100_000), Pass::Guess)];
                 let mut count = 0;
                 while let Some(job) = jobs.pop() {
-                    jobs.extend(run_job(&store, &gauge, job, page_count));
+                    jobs.extend(run_job(&store, &detector, job, page_count));
                     count += 1;
                 }
                 count > 1
@@ -338,7 +350,7 @@ mod tests {
         };
         // The two runs of a call use about 95,000 gas.
         assert_eq!([calls_run(|| 0), calls_run(|| 3), calls_run(|| 3)], [0, 5, 0]);
-        assert_eq!(gauge.lock().credit(u32::MAX.into()), TRIAL_GAS_MAX);
+        assert_eq!(detector.lock().credit(u32::MAX.into()), TRIAL_GAS_MAX);
     }
 
     #[tokio::test]
@@ -352,8 +364,8 @@ mod tests {
             let readers = Readers::new(Box::new(|_| Vec::new()), Spawner::default());
             // All readers count as busy, so the queue is left as it is filled.
             readers.queue.lock().reader_count = READER_COUNT_MAX;
-            let gauge = DiskGauge { trial_gas, ..DiskGauge::new(u64::from(u32::MAX)) };
-            ReadAhead((readers.clone(), Arc::new(Mutex::new(gauge))).into()).entry(&entry);
+            let detector = DiskGauge { trial_gas, ..DiskGauge::new(u64::from(u32::MAX)) };
+            ReadAhead((readers.clone(), Arc::new(Mutex::new(detector))).into()).entry(&entry);
             let queue = readers.queue.lock();
             assert_eq!(queue.calls.len(), expected);
             assert!(queue.calls.iter().all(|tx| tx.gas_limit() == 50_000));

@@ -6,8 +6,8 @@ use blockraft_storage::Store;
 use tokio::sync::mpsc;
 
 /// Returns whether the chain's last block was imported from another network, and the cluster
-/// neither follows that network nor has taken it over. A genesis with `config.blockraft` is a
-/// cluster's own, unless it is that of a signers' chain.
+/// neither follows that network nor has taken it over. A genesis with `config.blockraft` belongs to
+/// a cluster, unless it defines a proof-of-authority chain.
 pub fn is_read_only(store: &Store) -> bool {
     let genesis = store.genesis();
     let head = store.head();
@@ -22,7 +22,7 @@ pub fn is_read_only(store: &Store) -> bool {
     genesis.spec.foreign_engine(&head).is_some() || !(is_of_cluster || Origin::is_marked(&head))
 }
 
-/// Refuses every transaction, until all senders are gone.
+/// Refuses every submitted transaction until the channel is closed.
 pub(crate) async fn refuse(mut submitted: mpsc::Receiver<Submission>) {
     while let Some(submission) = submitted.recv().await {
         // The client may be gone; that changes nothing.

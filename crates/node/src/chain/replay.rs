@@ -1,26 +1,24 @@
 //! Replays a block of another chain, independently of this chain, on an in-memory copy of the state
 //! that it reads.
 
-use super::BlockBuilder;
-use crate::{clock::Stopwatch, observe::dispatch::Dispatch, sharing::distributor::Distributor};
-use alloy_consensus::Header;
-use alloy_eips::eip4895::Withdrawal;
-use alloy_primitives::{B256, keccak256};
-use blockraft_api::{ReplayBlock, ReplayRound};
-use blockraft_execution::{BlockInput, ExecutionError, ExecutionOptions, execute, execute_share};
-use blockraft_primitives::{
-    ChainSpec, ClusterGenesis, MemoryState, NodeId, Settings, SettingsRecord, Transaction,
-    decode_transactions, limits::REPLAY_BLOCK_BYTES_MAX,
+use super::{
+    BlockBuilder,
+    staged_block::{DeferredFeedback, StagedBlock},
 };
-use blockraft_scheduler::{BlockFeedback, BlockSource, BlockWork};
+use crate::{clock::Stopwatch, observe::dispatch::Dispatch, sharing::distributor::Distributor};
+use alloy_primitives::{B256, keccak256};
+use blockraft_api::ReplayRound;
+use blockraft_execution::{BlockInput, ExecutionError, ExecutionOptions, execute, execute_share};
+use blockraft_primitives::{NodeId, limits::REPLAY_BLOCK_BYTES_MAX};
+use blockraft_scheduler::{BlockSource, BlockWork};
 use blockraft_validation::receipts_root_and_bloom;
 use std::{error::Error, sync::Arc};
 
-/// The sentinel height in the units of a replayed block, which no built block has. Their parent
-/// hash is the hash of the upload.
+/// The sentinel height in the work units of a replayed block, which no built block has. Their
+/// parent hash is the hash of the upload.
 pub(super) const REPLAY_HEIGHT: u64 = 0;
 
-/// Members, each with the indices of transactions that it ran.
+/// Member ids, each with the indices of the transactions that the member executed.
 type Parts = Vec<(NodeId, Vec<usize>)>;
 
 /// Why a block was not replayed.
@@ -44,48 +42,6 @@ pub(crate) enum ReplayError {
     Task(#[from] tokio::task::JoinError),
 }
 
-/// A decoded [`ReplayBlock`].
-#[derive(Debug)]
-pub(crate) struct StagedBlock {
-    hash: B256,
-    pub(super) spec: Arc<ChainSpec>,
-    pub(super) state: MemoryState,
-    header: Arc<Header>,
-    transactions: Vec<Transaction>,
-    withdrawals: Vec<Withdrawal>,
-}
-
-/// The measurements of the last replayed block. The planner gets them only when another block
-/// follows, so that repetitions are not planned with knowledge of their own results.
-#[derive(Debug)]
-pub(super) struct DeferredFeedback {
-    hash: B256,
-    transactions: Vec<Transaction>,
-    feedback: BlockFeedback,
-}
-
-impl StagedBlock {
-    fn decode(rlp: &[u8]) -> Result<Self, Box<dyn Error + Send + Sync>> {
-        let block: ReplayBlock = alloy_rlp::decode_exact(rlp)?;
-        let genesis = ClusterGenesis::from_file(&block.genesis[..])?;
-        let mut record = SettingsRecord::default();
-        if let Some(variant) = &block.variant {
-            record.foreign.set_variant(0, serde_json::from_slice(variant)?);
-        }
-        let mut state = MemoryState::default();
-        state.apply(&block.state);
-        state.block_hashes.extend((0..block.header.number).rev().zip(block.block_hashes));
-        Ok(Self {
-            hash: keccak256(rlp),
-            spec: Settings::new(&genesis, record)?.spec().clone(),
-            state,
-            header: Arc::new(block.header),
-            transactions: decode_transactions(&mut &block.transactions[..])?,
-            withdrawals: block.withdrawals,
-        })
-    }
-}
-
 impl BlockBuilder {
     /// Decodes a block's RLP and stages it, replacing the previous block.
     pub(crate) fn stage(&self, rlp: &[u8]) -> Result<(), ReplayError> {
@@ -94,18 +50,18 @@ impl BlockBuilder {
         Ok(())
     }
 
-    /// Returns the block that is kept, if its RLP has this hash.
+    /// Returns the block that is staged for replay, if its RLP has this hash.
     pub(crate) fn staged(&self, hash: B256) -> Option<Arc<StagedBlock>> {
         self.staged.lock().clone().filter(|block| block.hash == hash)
     }
 
     /// Executes the staged block like a payload. Returns the result and each member's part;
-    /// transactions that no member ran are attributed to `own_id`.
+    /// transactions that no member ran are attributed to `local_id`.
     pub(crate) fn replay(
         &self,
         hash: B256,
         distributor: &Distributor,
-        own_id: NodeId,
+        local_id: NodeId,
     ) -> Result<(ReplayRound, Parts), ReplayError> {
         let block = self.staged(hash).ok_or(ReplayError::Replaced)?;
         let StagedBlock { spec, state, header, transactions, withdrawals, .. } = &*block;
@@ -121,9 +77,9 @@ impl BlockBuilder {
             distributor.learn(&last.transactions, &last.feedback);
         }
         let dispatch = Stopwatch::start();
-        let run_own =
+        let run_local =
             |indices: &[usize]| execute_share(&input, state, indices, self.code_options());
-        let (outcomes, record) = distributor.run(work, &self.workers, run_own);
+        let (outcomes, record) = distributor.run(work, &self.workers, run_local);
         let (remote_outcomes, samples) = self.workers.install(|| outcomes.decode());
         let dispatch = dispatch.elapsed();
         let outcome_count = remote_outcomes.len();
@@ -146,9 +102,15 @@ impl BlockBuilder {
         *self.replay_feedback.lock() =
             Some(DeferredFeedback { hash, transactions: transactions.clone(), feedback });
         let mut parts = record.parts;
-        let mut is_left = vec![true; transactions.len()];
-        parts.iter().flat_map(|(_, indices)| indices).for_each(|index| is_left[*index] = false);
-        parts.push((own_id, (0..transactions.len()).filter(|index| is_left[*index]).collect()));
+        let mut is_unassigned = vec![true; transactions.len()];
+        parts
+            .iter()
+            .flat_map(|(_, indices)| indices)
+            .for_each(|index| is_unassigned[*index] = false);
+        parts.push((
+            local_id,
+            (0..transactions.len()).filter(|index| is_unassigned[*index]).collect(),
+        ));
         let (receipts_root, logs_bloom) = receipts_root_and_bloom(transactions, &executed.receipts);
         let round = ReplayRound {
             gas_used: executed.gas_used,

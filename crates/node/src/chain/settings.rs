@@ -77,29 +77,29 @@ impl Chain {
     pub(crate) fn report_settings(&self) {
         let settings = self.store.settings();
         let next = self.store.head().number + 1;
-        let holds = settings.at(next);
-        let set = settings.set_at(next);
-        let own = self.store.genesis().agreed_options();
+        let effective = settings.at(next);
+        let changed = settings.set_at(next);
+        let from_genesis = self.store.genesis().agreed_options();
         tracing::info!(
-            gas_limit = holds.gas_limit,
+            gas_limit = effective.gas_limit,
             block_time_ms = self.timing().block_time_ms,
-            empty_block_time_ms = holds.empty_block_time_ms,
-            min_priority_fee = holds.min_priority_fee,
+            empty_block_time_ms = effective.empty_block_time_ms,
+            min_priority_fee = effective.min_priority_fee,
             "chain settings in effect for the next block"
         );
         if !settings.effective_allowlists().is_open() {
             self.log_allowlists();
         }
         // A flag applies unless an operator has changed that setting.
-        let mut flags = holds.clone();
-        if let (Some(block_time_ms), Some(_)) = (self.local.block_time_ms, set.block_time_ms) {
+        let mut flags = effective.clone();
+        if let (Some(block_time_ms), Some(_)) = (self.local.block_time_ms, changed.block_time_ms) {
             flags.block_time_ms = block_time_ms;
         }
-        if let (Some(fee_recipient), Some(_)) = (self.local.fee_recipient, set.fee_recipient) {
+        if let (Some(fee_recipient), Some(_)) = (self.local.fee_recipient, changed.fee_recipient) {
             flags.fee_recipient = fee_recipient;
         }
-        for (source, said) in [("genesis file", own), ("command line", flags)] {
-            let differences = differences(&holds, &said);
+        for (source, configured) in [("genesis file", from_genesis), ("command line", flags)] {
+            let differences = differences(&effective, &configured);
             if !differences.is_empty() {
                 tracing::warn!(
                     source,
@@ -120,6 +120,7 @@ fn describe(list: &Option<Allowlist>) -> String {
 /// Describes the settings in which the chain differs from the node's configuration.
 fn differences(chain: &ClusterOptions, given: &ClusterOptions) -> String {
     let pairs = chain.describe().into_iter().zip(given.describe()).filter(|(a, b)| a != b);
-    let told = pairs.map(|((name, chain), (_, given))| format!("{name} is {chain}, not {given}"));
-    told.collect::<Vec<_>>().join("; ")
+    let descriptions =
+        pairs.map(|((name, chain), (_, given))| format!("{name} is {chain}, not {given}"));
+    descriptions.collect::<Vec<_>>().join("; ")
 }

@@ -30,12 +30,14 @@ const DEPLOYER: Address = address!("0x4e59b44847b379578588920cA78FbF26c0B4956C")
 const DEPLOYER_CODE: [u8; 69] = hex!(
     "7fffffffffffffffffffffffffffffffffffffffffffffffffffffffffffffffe03601600081602082378035828234f58015156039578182fd5b8082525050506014600cf3"
 );
-/// Word 0 of the call data zero: stores word 2 in slot word 1; else self-destructs to word 1.
+/// Runtime code of the test contract. If calldata word 0 is zero, it stores word 2 in the slot
+/// given by word 1. Otherwise it self-destructs to the address in word 1.
 const RUNTIME: [u8; 19] = hex!("5f3515600a57602035ff5b6040356020355500");
-/// Returns [`RUNTIME`].
+/// Init code that deploys [`RUNTIME`].
 const INIT: [u8; 9] = hex!("60138060095f395ff3");
 
-/// A chain of its own with what drives it: keys, nonces, and an oracle that only knows diffs.
+/// A standalone chain for tests, with funded keys, their nonces, and a reference state that is
+/// built from the blocks' diffs alone.
 pub(crate) struct World {
     pub(crate) chain: Arc<Chain>,
     builder: Arc<BlockBuilder>,
@@ -46,13 +48,17 @@ pub(crate) struct World {
     rng: SmallRng,
     /// Whether entries are written to the log as well.
     pub(crate) logged: bool,
-    /// Accounts of the genesis that only get payments.
+    /// Number of genesis accounts that only receive payments.
     crowd: u64,
 }
 
-fn genesis(forks: &[(&str, u64)], keys: &[PrivateKeySigner], crowd: u64) -> ClusterGenesis {
+fn genesis(
+    hardforks: &[(&str, u64)],
+    keys: &[PrivateKeySigner],
+    recipient_count: u64,
+) -> ClusterGenesis {
     let mut config = serde_json::to_value(network("Paris", 7).unwrap()).unwrap();
-    for (fork, time) in forks {
+    for (fork, time) in hardforks {
         config[format!("{fork}Time")] = (*time).into();
     }
     config["blockraft"] = serde_json::json!({ "shards": 4 });
@@ -63,7 +69,7 @@ fn genesis(forks: &[(&str, u64)], keys: &[PrivateKeySigner], crowd: u64) -> Clus
             serde_json::json!({ "balance": "0xffffffffffffffffffff" }),
         );
     }
-    for n in 0..crowd {
+    for n in 0..recipient_count {
         alloc.insert(bystander(n).to_string(), serde_json::json!({ "balance": "0x1" }));
     }
     let code = hex::encode_prefixed(DEPLOYER_CODE);
@@ -100,7 +106,7 @@ fn system_contracts() -> [(Address, Bytes); 4] {
     ]
 }
 
-/// One of many accounts that only get payments.
+/// Returns the address of the `n`th account that only receives payments.
 fn bystander(n: u64) -> Address {
     Address::left_padding_from(&(0x1_0000_0000 + n).to_be_bytes())
 }
@@ -118,21 +124,21 @@ fn open_within(path: &Path, memory_bytes_max: usize) -> (Arc<Chain>, Arc<BlockBu
 }
 
 impl World {
-    pub(crate) fn new(path: &Path, forks: &[(&str, u64)], seed: u64) -> Self {
-        Self::with_crowd(path, forks, seed, 0, usize::MAX)
+    pub(crate) fn new(path: &Path, hardforks: &[(&str, u64)], seed: u64) -> Self {
+        Self::with_crowd(path, hardforks, seed, 0, usize::MAX)
     }
 
     fn with_crowd(
         path: &Path,
-        forks: &[(&str, u64)],
+        hardforks: &[(&str, u64)],
         seed: u64,
-        crowd: u64,
+        recipient_count: u64,
         trie_memory_bytes: usize,
     ) -> Self {
         let keys: Vec<_> = (1..=6u8)
             .map(|i| PrivateKeySigner::from_bytes(&B256::repeat_byte(i)).unwrap())
             .collect();
-        let genesis = genesis(forks, &keys, crowd);
+        let genesis = genesis(hardforks, &keys, recipient_count);
         let identity = Identity { cluster_id: B256::ZERO, node_id: 1 };
         blockraft_storage::init(path, &genesis, &identity).unwrap();
         let mut oracle = MemoryState::default();
@@ -147,7 +153,7 @@ impl World {
             index: 0,
             rng: SmallRng::seed_from_u64(seed),
             logged: false,
-            crowd,
+            crowd: recipient_count,
         }
     }
 
@@ -184,7 +190,8 @@ impl World {
         Arc::new(Recovered::new_unchecked(TxEnvelope::from(tx.into_signed(signature)), sender))
     }
 
-    /// Deploys, writes, clears, self-destructs, re-creates, pays, touches the empty.
+    /// Returns a random transaction that deploys or destroys a contract, writes or clears a slot,
+    /// pays an account, or touches an empty one.
     fn random_transaction(&mut self) -> Transaction {
         let salt = B256::with_last_byte(self.rng.random_range(0..6));
         let contract = DEPLOYER.create2(salt, keccak256([&INIT[..], &RUNTIME].concat()));
@@ -216,7 +223,7 @@ impl World {
         }
     }
 
-    /// Returns the entry.
+    /// Admits up to eleven random transactions, and returns their log entry.
     pub(crate) fn admit_some(&mut self) -> Bytes {
         let count = self.rng.random_range(0..12);
         let transactions = (0..count).map(|_| self.random_transaction()).collect();
@@ -236,7 +243,7 @@ impl World {
         self.build_on(&[], 1)
     }
 
-    /// The block after some that are not applied.
+    /// Builds a block on top of the `unapplied` blocks, `seconds` after its parent.
     fn build_on(&self, unapplied: &[Arc<UnappliedBlock>], seconds: u64) -> Proposal {
         self.builder.build(&order_on(&self.chain, unapplied, seconds)).unwrap().0
     }
@@ -297,12 +304,12 @@ fn root_from_scratch(state: &MemoryState) -> B256 {
     }))
 }
 
-/// Builds blocks, sometimes throws one away, sometimes persists, sometimes lets another node's view
-/// of the same block (no trie ahead) apply it; at the end opens the directory again.
-fn check_random_blocks(forks: &[(&str, u64)], seed: u64) {
+/// Builds and applies random blocks, then reopens the directory. At random, it persists, or first
+/// reverts a block in the trie so that it is applied as on a follower.
+fn check_random_blocks(hardforks: &[(&str, u64)], seed: u64) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("data");
-    let oracle = run_random_blocks(World::new(&path, forks, seed), BLOCK_COUNT, &path);
+    let oracle = run_random_blocks(World::new(&path, hardforks, seed), BLOCK_COUNT, &path);
     assert!(oracle.storage.len() > 2, "the workload leaves storage behind");
 }
 
@@ -383,7 +390,7 @@ fn trie_stays_correct_with_a_minimal_memory_limit() {
     run_random_blocks(world, 60, &path);
 }
 
-/// A proof holds against a state root.
+/// Asserts that an account proof is valid for a state root.
 fn verify(proof: &AccountProof, address: Address, root: B256) {
     let value = proof.account.map(|account| {
         alloy_rlp::encode(TrieAccount {
@@ -425,7 +432,7 @@ fn proof_matches_the_requested_block_while_blocks_are_applied() {
     });
 }
 
-/// The log entries of a chain of `blocks` blocks: transactions, then the block.
+/// Generates `blocks` blocks, and returns the `Admit` entry and the `Block` entry of each.
 fn entries_of(mut world: World, blocks: usize) -> Vec<[Bytes; 2]> {
     let entries = (0..blocks).map(|_| {
         let transactions = (0..4).map(|_| world.random_transaction()).collect();
@@ -455,11 +462,11 @@ fn head_and_historical_proofs_verify_without_modifying_the_trie() {
             let slots = [U256::from(3)];
             let proof = world.chain.prove(number, address, &slots, &|| false).unwrap();
             // Built beside the head's trie, as for blocks far behind.
-            let private = world
+            let historical = world
                 .chain
                 .trie
                 .with_past_trie(number, &|| false, |trie| trie.prove(address, &slots));
-            assert_eq!(private.unwrap(), proof);
+            assert_eq!(historical.unwrap(), proof);
             verify(&proof, address, root);
         }
     }
@@ -479,7 +486,7 @@ fn simulated_state_roots_match_real_blocks_without_modifying_the_trie() {
         world.apply_block(&proposal.entry);
         diffs.push(proposal.content.diff.clone());
     }
-    // Everything that a contract stores, none of it by name.
+    // A diff that wipes a contract's storage without listing its slots.
     let mut accounts = diffs.iter().flat_map(|diff| &diff.accounts);
     let is_contract = |account: &&AccountDiff| matches!(&account.change, AccountChange::Set(now) if now.has_code());
     let contract = accounts.find(|account| is_contract(account) && !account.storage.is_empty());
@@ -495,10 +502,10 @@ fn simulated_state_roots_match_real_blocks_without_modifying_the_trie() {
         let wiped = chain.simulated_root(number, &wipe, &|| false).unwrap();
         // Built beside the head's trie, as for blocks far behind.
         for (changes, expected) in [(&**next, root(number + 1)), (&wipe, wiped)] {
-            let private = chain
+            let historical = chain
                 .trie
                 .with_past_trie(number, &|| false, |trie| trie.push(changes).map(|()| trie.root()));
-            assert_eq!(private.unwrap(), expected);
+            assert_eq!(historical.unwrap(), expected);
         }
     }
     assert_ne!(chain.simulated_root(20, &wipe, &|| false).unwrap(), root(20));
@@ -509,17 +516,17 @@ fn simulated_state_roots_match_real_blocks_without_modifying_the_trie() {
 
 /// Blocks are built on up to two that are not applied; some are discarded with their descendants,
 /// proofs are made in between, and other leaders' blocks come instead.
-fn check_pipelined_blocks(forks: &[(&str, u64)], seed: u64) {
+fn check_pipelined_blocks(hardforks: &[(&str, u64)], seed: u64) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("data");
-    let mut world = World::new(&path, forks, seed);
+    let mut world = World::new(&path, hardforks, seed);
     let mut proposals: Vec<Proposal> = Vec::new();
-    let mut deep = 0;
+    let mut deep_pipeline_count = 0;
     let mut transactions = 0;
     for _ in 0..BLOCK_COUNT {
         world.admit_some();
         let blocks: Vec<_> = proposals.iter().map(|proposal| proposal.block.clone()).collect();
-        deep += usize::from(blocks.len() == 2);
+        deep_pipeline_count += usize::from(blocks.len() == 2);
         proposals.push(world.build_on(&blocks, 1));
         match world.rng.random_range(0..8) {
             0 => {
@@ -543,13 +550,13 @@ fn check_pipelined_blocks(forks: &[(&str, u64)], seed: u64) {
             }
             _ => {}
         }
-        let kept = world.rng.random_range(0..3).min(proposals.len());
-        for proposal in proposals.drain(..proposals.len() - kept) {
+        let unapplied_count = world.rng.random_range(0..3).min(proposals.len());
+        for proposal in proposals.drain(..proposals.len() - unapplied_count) {
             transactions += proposal.block.transactions.len();
             world.apply_block(&proposal.entry);
         }
     }
-    assert!(deep > 10 && transactions > 500, "{deep} {transactions}");
+    assert!(deep_pipeline_count > 10 && transactions > 500, "{deep_pipeline_count} {transactions}");
     world.chain.store.persist().unwrap();
     let head = world.chain.store.head();
     drop(world);

@@ -2,6 +2,8 @@
 
 mod check;
 mod head;
+mod historical_reads;
+mod lazy_thread_pool;
 mod maintenance;
 mod open;
 mod past;

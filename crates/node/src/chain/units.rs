@@ -14,7 +14,8 @@ use blockraft_scheduler::{ExecutorPosition, Fence, PoolWork, Unit, UnitRefusal, 
 use tokio::sync::watch;
 
 impl Chain {
-    /// This member's position, which decides which units it may do.
+    /// Returns this member's term, leader, head and applied index, which decide whether it may
+    /// execute a work unit.
     pub(crate) fn position(&self, raft: &RaftStatus) -> ExecutorPosition {
         let applied = self.store.applied().position.map_or(0, |p| p.index);
         // The head is read last: head and pool are never older than `applied` says.
@@ -31,14 +32,15 @@ impl Chain {
 }
 
 impl BlockBuilder {
-    /// Runs the transactions of a unit. Returns the encoded outcomes by index in the unit. A part
-    /// of a pool block is abandoned as soon as `raft` shows that its leader's term has ended.
+    /// Executes the transactions of a work unit. Returns the encoded outcomes by index in the work
+    /// unit. A part of a pool block is abandoned as soon as `raft` shows that its leader's term has
+    /// ended.
     pub(crate) fn run_unit(
         &self,
         unit: &Unit,
         raft: &watch::Receiver<RaftStatus>,
     ) -> Result<Vec<u8>, UnitRefusal> {
-        let failed = |error: &dyn std::fmt::Display| {
+        let log_failure = |error: &dyn std::fmt::Display| {
             tracing::error!(
                 %error, height = unit.id.fence.height,
                 "failed to execute this member's share of a block's transactions; the leader will execute or reassign them"
@@ -63,7 +65,7 @@ impl BlockBuilder {
             };
             let execute =
                 if id.job.has_legacy_outcomes() { execute_legacy_share } else { execute_share };
-            let outcomes = execute(&input, state, &all, options).map_err(|e| failed(&e))?;
+            let outcomes = execute(&input, state, &all, options).map_err(|e| log_failure(&e))?;
             // Incomplete outcomes are not sent, because they would differ from another member's.
             let known = raft.borrow().term;
             if is_pool && known > fence.term {
@@ -77,11 +79,11 @@ impl BlockBuilder {
                 .ok_or_else(|| UnitRefusal::Parent { got: store.head().hash() })?;
             return run(&block.state, &block.spec, &work.header, &work.transactions);
         }
-        let parent = store.header(fence.height.saturating_sub(1)).map_err(|e| failed(&e))?;
+        let parent = store.header(fence.height.saturating_sub(1)).map_err(|e| log_failure(&e))?;
         let Some(parent) = parent.filter(|parent| parent.hash() == fence.parent) else {
             return Err(UnitRefusal::Parent { got: store.head().hash() });
         };
-        let view = store.view(parent.number).map_err(|e| failed(&e))?;
+        let view = store.view(parent.number).map_err(|e| log_failure(&e))?;
         match &unit.work {
             UnitWork::Pool(work) => {
                 let transactions = self.find_transactions(work)?;
@@ -98,7 +100,7 @@ impl BlockBuilder {
     }
 
     /// Returns the block's attributes as its leader has them. Options that may differ between
-    /// members come with the unit.
+    /// members come with the work unit.
     fn attributes_of(
         &self,
         fence: &Fence,

@@ -73,7 +73,7 @@ impl ChainView for Chain {
 }
 
 /// Converts a storage error. A pruned block stays recognizable, because a state transfer recovers
-/// from it (`gap.rs`).
+/// from it (`skipped_entries.rs`).
 fn state_error(error: StorageError) -> StateError {
     match error {
         StorageError::BlockPruned { number, first } => {

@@ -1,4 +1,4 @@
-//! Execution witnesses: a block runs again while its reads are recorded, and the parent's trie
+//! Execution witnesses: a block is re-executed while its reads are recorded, and the parent's trie
 //! gives the nodes for them.
 
 use super::Chain;
@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 
 impl Chain {
-    /// The witness of a block of the chain other than the genesis.
+    /// Returns the execution witness of a canonical block, which must not be the genesis.
     pub(crate) fn witness(
         &self,
         block: &SealedBlock,

@@ -10,7 +10,7 @@ use std::sync::LazyLock;
 static HEIGHT: LazyLock<Option<u64>> =
     LazyLock::new(|| std::env::var("BLOCKRAFT_INJECT_WRONG_ROOT").ok()?.parse().ok());
 
-/// Returns the root with which the block at `number` is sealed.
+/// Returns `root`, or a wrong state root if the fault is injected at block `number`.
 pub(super) fn inject(store: &Store, number: u64, root: B256) -> B256 {
     if *HEIGHT != Some(number) || !store.settings().is_for_development() {
         return root;

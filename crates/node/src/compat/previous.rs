@@ -43,7 +43,7 @@ pub(crate) fn respond_to_status(store: &Store, cluster: &ClusterStatus) -> Respo
     })
 }
 
-/// A member has not shown that it supports the reset of a fork.
+/// The error for a member that has not shown that it supports the reset of a fork.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "node {} does not respond, or runs a release that cannot reset a fork to another block: start, upgrade or remove it first",

@@ -9,7 +9,8 @@ use blockraft_primitives::{NodeId, node_number};
 use blockraft_raft::{Plane, TransportError};
 use blockraft_scheduler::Request;
 
-/// The kinds on the data plane that fetched a snapshot file and asked for the read index.
+/// Data plane message kinds that only unsupported releases send: the requests for a snapshot file
+/// and for the read index.
 const RETIRED_KINDS: [u8; 2] = [1, 52];
 
 /// Returns whether only an unsupported release sends this request.

@@ -29,11 +29,11 @@ use tokio::{
 
 /// Delay before retrying values that no leader has accepted.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// How long another member may take for calls, with all its attempts.
+/// How long another member may take for relayed upstream calls, including its retries.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Values for the log. The response is the index of their entry, or `None` if the member could not
-/// commit it.
+/// A request to the leader to append fetched base values to the log. The response is the index of
+/// their entry, or `None` if the member could not commit it.
 struct LogValues(Vec<BaseValue>);
 
 impl PeerRequest for LogValues {
@@ -61,7 +61,7 @@ impl LeaderRequest for LogValues {
     }
 }
 
-/// Calls for the receiving member's upstream.
+/// A request to another member to send these calls to its upstream.
 struct MakeCalls(Vec<Call>);
 
 impl PeerRequest for MakeCalls {
@@ -86,14 +86,15 @@ impl PeerRequest for MakeCalls {
 pub(crate) struct BaseMaintenance {
     base: Base,
     unlogged: UnloggedValues,
-    /// The calls of a member without an upstream.
+    /// The calls to relay through other members, if this one has no upstream.
     relayed: Option<mpsc::Receiver<RelayedCalls>>,
-    /// See [`ForkOptions::preload`].
+    /// The state keys to fetch at the start; see [`ForkOptions::preload`].
     preload: Vec<Key>,
 }
 
 impl BaseMaintenance {
-    /// Returns the base of a store's chain with its task; `None` if that is no fork.
+    /// Opens the base state of a store's fork, and returns it with its task. Returns `None` if the
+    /// chain is not a fork.
     pub(crate) fn open(
         store: &Store,
         options: ForkOptions,
@@ -101,20 +102,28 @@ impl BaseMaintenance {
         let Some(origin) = Origin::of_genesis(&store.genesis()) else {
             return options.upstream.map_or(Ok(None), |_| Err(NodeError::NoFork));
         };
-        let (upstream, relayed) = match options.upstream {
+        let (upstream, relayed_calls) = match options.upstream {
             Some(upstream) => (upstream, None),
             None => {
                 tracing::info!(
                     "--fork-url is not set; this member will fetch the forked chain's state through other members"
                 );
-                let (upstream, relayed) = Upstream::relayed();
-                (Arc::new(upstream), Some(relayed))
+                let (upstream, relayed_calls) = Upstream::relayed();
+                (Arc::new(upstream), Some(relayed_calls))
             }
         };
         let stored = store.base_values();
-        let (base, unlogged) =
+        let (base, unlogged_values) =
             Base::lasting(origin, upstream, options.known, Box::new(move |key| stored.get(key)));
-        Ok(Some((base.clone(), Self { base, unlogged, relayed, preload: options.preload })))
+        Ok(Some((
+            base.clone(),
+            Self {
+                base,
+                unlogged: unlogged_values,
+                relayed: relayed_calls,
+                preload: options.preload,
+            },
+        )))
     }
 
     /// Runs until the node stops.
@@ -129,11 +138,11 @@ impl BaseMaintenance {
     }
 }
 
-/// Fetches the block that clients begin with and the keys that every block reads, unless the log
-/// has them.
+/// Fetches the fork's origin block, which clients request first, and the keys that every block
+/// reads, unless the log has them.
 async fn preload(base: &Base, keys: Vec<Key>) {
     let head = Call::new("eth_getBlockByNumber", json!([U64::from(base.origin().number), false]));
-    // A client that asks for the block gets the error.
+    // A client that requests the block gets the error.
     let (_, fetched) = tokio::join!(base.call_cached(head, |_| true), base.fetch(keys));
     if let Err(error) = fetched {
         tracing::warn!(
@@ -143,7 +152,8 @@ async fn preload(base: &Base, keys: Vec<Key>) {
     }
 }
 
-/// Has the leader commit values, and waits until this member has applied them, or that has failed.
+/// Has the leader commit base values, and waits until this member has applied them. After a failure
+/// it returns with a delay, and the rest stays unlogged.
 async fn log(mut values: Vec<BaseValue>, origin_tag: BaseValue, peers: &Peers) {
     while !values.is_empty() {
         let mut size = 0;
@@ -173,22 +183,22 @@ async fn propose(raft: &RaftNode, values: Vec<BaseValue>) -> Option<u64> {
 
 /// Relays each batch of upstream calls to the first member that can serve it.
 async fn relay(mut queue: mpsc::Receiver<RelayedCalls>, peers: &Peers) {
-    let ask = |(calls, reply): RelayedCalls| async move {
+    let relay_batch = |(calls, responder): RelayedCalls| async move {
         let request = MakeCalls(calls);
         for member in peers.others() {
             if let Ok(outcomes) = peers.ask(member, &request).await {
-                // The caller may have gone.
-                let _ = reply.send(outcomes);
+                // The caller may have stopped waiting.
+                let _ = responder.send(outcomes);
                 return;
             }
         }
     };
     stream::poll_fn(|context| queue.poll_recv(context))
-        .for_each_concurrent(UPSTREAM_REQUEST_COUNT_MAX, ask)
+        .for_each_concurrent(UPSTREAM_REQUEST_COUNT_MAX, relay_batch)
         .await;
 }
 
-/// Responds to another member's values.
+/// Proposes the base values that another member has fetched, and responds with their log index.
 pub(crate) async fn respond_to_values(
     raft: &RaftNode,
     request: &[u8],
@@ -196,7 +206,8 @@ pub(crate) async fn respond_to_values(
     Ok(wire::to_postcard(&propose(raft, wire::from_postcard(request)?).await))
 }
 
-/// Responds to another member's calls, if this one has an upstream of its own.
+/// Sends another member's calls to the upstream and responds with their outcomes. Fails if this
+/// member has no upstream URL.
 pub(crate) async fn respond_to_calls(chain: &Chain, request: &[u8]) -> Result<Bytes, HandlerError> {
     let upstream = chain
         .fork()

@@ -2,14 +2,14 @@
 //! be built on.
 
 use crate::{
-    health::history::{self, History},
+    health::{history, history_range::History},
     peers::Peers,
 };
 use blockraft_primitives::{DevelopmentCommand, limits::DEVELOPMENT_UNWOUND_BLOCK_COUNT_MAX};
 use blockraft_storage::Store;
 
 /// Adds the oldest allowed block to a command that unwinds, so that the entry is accepted or
-/// refused by every member alike. Returns `None` if no majority responds.
+/// rejected by every member alike. Returns `None` if no majority responds.
 pub(super) async fn with_history(
     store: &Store,
     peers: &Peers,
@@ -18,11 +18,11 @@ pub(super) async fn with_history(
     if !command.goes_back() {
         return Some(command);
     }
-    let mut own = History::of(store);
-    own.oldest = own.oldest.max(oldest_parent(store));
-    let others = history::of_majority(store, peers, own.floor(store.head_number())).await?;
-    let blocks = own.blocks.min(others.blocks);
-    let oldest = own.oldest.max(others.oldest);
+    let mut local = History::of(store);
+    local.oldest = local.oldest.max(oldest_parent(store));
+    let majority = history::of_majority(store, peers, local.floor(store.head_number())).await?;
+    let blocks = local.blocks.min(majority.blocks);
+    let oldest = local.oldest.max(majority.oldest);
     Some(if blocks < DEVELOPMENT_UNWOUND_BLOCK_COUNT_MAX || oldest > 0 {
         DevelopmentCommand::WithHistory { blocks, oldest, command: Box::new(command) }
     } else {

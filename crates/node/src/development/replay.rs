@@ -1,5 +1,5 @@
-//! Executes a block of another chain on the members, for `blockraft replay`. The member that was
-//! asked shares it out as a payload.
+//! Executes a block of another chain on the members, for `blockraft replay`. The member that
+//! receives the request distributes the block's work as it does for a payload.
 
 use crate::{
     chain::{BlockBuilder, ReplayError},
@@ -19,7 +19,8 @@ use tokio::task::spawn_blocking;
 /// How long a member may take to receive and decode a block.
 const STAGE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The RLP of a [`blockraft_api::ReplayBlock`].
+/// A request to a member to hold a block ready for replay. It carries the RLP of a
+/// [`blockraft_api::ReplayBlock`].
 struct StageBlock(Bytes);
 
 impl PeerRequest for StageBlock {
@@ -39,7 +40,7 @@ impl PeerRequest for StageBlock {
     }
 }
 
-/// Takes blocks from a client, and has them executed.
+/// Receives another chain's blocks from a client, and executes them across the voters.
 pub(crate) struct Replayer {
     builder: Arc<BlockBuilder>,
     peers: Peers,
@@ -56,8 +57,8 @@ impl Replayer {
         Self { builder, peers, upload: Mutex::default(), distributor: Mutex::new(distributor) }
     }
 
-    /// Takes a piece of a block's RLP. Offset 0 begins a new block.
-    pub(crate) fn upload(&self, offset: usize, piece: &[u8]) -> Result<(), ReplayError> {
+    /// Appends a chunk of a block's RLP to the upload. Offset 0 starts a new block.
+    pub(crate) fn upload(&self, offset: usize, chunk: &[u8]) -> Result<(), ReplayError> {
         let mut upload = self.upload.lock();
         if offset == 0 {
             upload.clear();
@@ -65,14 +66,14 @@ impl Replayer {
         if offset != upload.len() {
             return Err(ReplayError::Offset { got: offset, expected: upload.len() });
         }
-        if offset + piece.len() > REPLAY_BLOCK_BYTES_MAX {
+        if offset + chunk.len() > REPLAY_BLOCK_BYTES_MAX {
             return Err(ReplayError::TooLarge);
         }
-        upload.extend_from_slice(piece);
+        upload.extend_from_slice(chunk);
         Ok(())
     }
 
-    /// Executes the uploaded block once. The first call brings it to every voter.
+    /// Executes the uploaded block once. The first call sends it to every voter.
     pub(crate) async fn replay(self: Arc<Self>, hash: B256) -> Result<ReplayRound, ReplayError> {
         let status = self.peers.raft.status().borrow().clone();
         let voters: Vec<_> =
@@ -83,17 +84,17 @@ impl Replayer {
                 return Err(ReplayError::UnknownUpload(hash));
             }
             let others = voters.iter().filter(|voter| **voter != status.id);
-            // A member that lacks the block refuses its units, and the others run them.
+            // A member that lacks the block refuses its work units, and the others run them.
             let others = join_all(others.map(|voter| self.peers.ask(*voter, &request)));
             tokio::join!(stage(self.builder.clone(), request.encode()), others).0?;
         }
         let run = move || {
             let distributor = self.distributor.lock();
             distributor.set_members(voters.clone());
-            let (mut round, ran) = self.builder.replay(hash, &distributor, status.id)?;
+            let (mut round, assignments) = self.builder.replay(hash, &distributor, status.id)?;
             let mut parts: BTreeMap<u64, Vec<usize>> =
                 voters.iter().map(|voter| (node_number(*voter), Vec::new())).collect();
-            for (member, indices) in ran {
+            for (member, indices) in assignments {
                 parts.entry(node_number(member)).or_default().extend(indices);
             }
             parts.values_mut().for_each(|indices| indices.sort_unstable());
@@ -107,7 +108,8 @@ impl Replayer {
     }
 }
 
-/// Keeps a block whose units another member will send.
+/// Stages a block for replay, so that this member can execute the work units that the sender
+/// assigns to it.
 pub(crate) async fn respond(builder: Arc<BlockBuilder>, rlp: Bytes) -> Result<Bytes, HandlerError> {
     stage(builder, rlp).await.map_err(|error| HandlerError(error.to_string()))?;
     Ok(Bytes::new())

@@ -1,4 +1,4 @@
-//! The state at the end of a branch of payloads.
+//! The state at the tip of a branch of payloads.
 
 use crate::{chain::Chain, error::NodeError};
 use alloy_consensus::{Header, Sealed};
@@ -46,15 +46,15 @@ impl StateReader for BranchState<'_> {
     }
 
     fn block_hash(&self, number: u64) -> Result<B256, StateError> {
-        let at = |payload: &Candidate| payload.header.number == number;
-        match self.payloads.iter().find(|payload| at(payload)) {
+        let has_number = |payload: &Candidate| payload.header.number == number;
+        match self.payloads.iter().find(|payload| has_number(payload)) {
             Some(payload) => Ok(payload.header.hash()),
             None => self.base.block_hash(number),
         }
     }
 }
 
-/// The header at the end of the branch.
+/// Returns the header of the branch's last block.
 pub(super) fn tip_header(chain: &Chain, branch: &Branch) -> Result<Sealed<Header>, NodeError> {
     if let Some(payload) = branch.payloads.last() {
         return Ok(payload.header.clone());

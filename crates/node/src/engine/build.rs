@@ -77,7 +77,7 @@ pub(super) fn id_of(build: &PayloadBuild) -> PayloadId {
     PayloadId::new([a, b, c, d, e, f, g, h])
 }
 
-/// Builds, executes and seals a block on the end of `branch`, with as many transactions as the log
+/// Builds, executes and seals a block at the tip of `branch`, with as many transactions as the log
 /// can carry.
 pub(super) fn build(
     builder: &BlockBuilder,
@@ -89,16 +89,17 @@ pub(super) fn build(
     let chain = &builder.chain;
     let parent = tip_header(chain, branch)?;
     let attributes = attributes(builder, rules, &parent, request);
-    let osaka = spec.is_osaka_active_at_timestamp(request.timestamp);
+    let is_osaka = spec.is_osaka_active_at_timestamp(request.timestamp);
     let base_fee = next_header(spec, &parent, &attributes).base_fee_per_gas.map_or(0, u128::from);
     let pooled = chain.pool.read().candidates(base_fee, BLOCK_TX_COUNT_MAX, attributes.gas_limit);
     let (candidates, sidecars): (Vec<_>, Vec<_>) =
-        pooled.into_iter().filter_map(|(_, tx)| without_blobs(tx, osaka)).unzip();
+        pooled.into_iter().filter_map(|(_, tx)| without_blobs(tx, is_osaka)).unzip();
     let state = BranchState::new(chain, branch)?;
     let mut count = candidates.len();
     let built = loop {
-        let on = (access_of(branch), &state);
-        let built = builder.build_payload(&parent, &attributes, &candidates[..count], on)?;
+        let access = access_of(branch);
+        let built =
+            builder.build_payload(&parent, &attributes, &candidates[..count], access, &state)?;
         match built.included[..] {
             [_, _, ..] if entry_bytes(&built) > BLOCK_ENTRY_BYTES_MAX => {
                 count = built.included[built.included.len() / 2];
@@ -183,15 +184,15 @@ fn entry_bytes(block: &BuiltBlock) -> usize {
 }
 
 /// Splits a pooled transaction into its block form and its blob sidecar. Returns `None` if the
-/// sidecar is missing or has the proofs of another fork.
+/// sidecar is missing or has the proof format of another hardfork.
 fn without_blobs(
     tx: Transaction,
-    osaka: bool,
+    is_osaka: bool,
 ) -> Option<(Transaction, Option<BlobTransactionSidecarVariant>)> {
     let TxEnvelope::Eip4844(signed) = tx.inner() else { return Some((tx, None)) };
     let TxEip4844Variant::TxEip4844WithSidecar(with_blobs) = signed.tx() else { return None };
     let sidecar = with_blobs.sidecar.clone();
-    if sidecar.is_eip7594() != osaka {
+    if sidecar.is_eip7594() != is_osaka {
         return None;
     }
     Some((without_sidecar(&tx), Some(sidecar)))

@@ -1,7 +1,7 @@
 //! Finds the branch to a block that a consensus client refers to, using this member's own payloads,
 //! those in the log, and those that other members hold.
 
-use super::Engine;
+use super::{Engine, PayloadInput};
 use alloy_consensus::{Block, TxEnvelope};
 use alloy_eips::eip7928::BlockAccessList;
 use alloy_primitives::B256;
@@ -45,10 +45,13 @@ impl Engine {
         for payload in path {
             let (block, access_list) = decode(&payload)?;
             let Some(branch) = self.branch(payload.parent)? else { return Ok(None) };
-            let judged = tokio::task::block_in_place(|| {
-                self.execute_on_branch((payload.hash, &block, access_list.as_ref()), branch)
-            });
-            if !judged?.is_valid() {
+            let input = PayloadInput {
+                hash: payload.hash,
+                block: &block,
+                access_list: access_list.as_ref(),
+            };
+            let status = tokio::task::block_in_place(|| self.execute_on_branch(input, branch));
+            if !status?.is_valid() {
                 return Ok(None);
             }
         }
@@ -58,8 +61,8 @@ impl Engine {
     /// Returns the replicated payloads up to `tip` that this member has not executed. If there is a
     /// gap, the inner error is the missing hash.
     fn path(&self, tip: B256) -> Result<Result<Vec<Arc<NamedPayload>>, B256>, EngineError> {
-        let named = self.chain.named.lock();
-        named.path(tip, |hash| {
+        let submitted = self.chain.named.lock();
+        submitted.path(tip, |hash| {
             Ok(self.payloads.get(hash).is_some() || self.committed(hash)?.is_some())
         })
     }

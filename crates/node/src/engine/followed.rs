@@ -5,7 +5,7 @@
 //! make an invalid block valid.
 
 use super::{
-    BranchState, Engine,
+    BranchState, Engine, PayloadInput,
     branch::tip_header,
     validate::{self, PayloadRules, Verdict},
 };
@@ -29,18 +29,19 @@ pub(crate) struct FollowedBlock {
     pub(crate) transactions: Option<Vec<Transaction>>,
 }
 
-/// The reason why a block was not appended.
+/// The reason why a followed chain's block was not appended to a branch.
 #[derive(Debug)]
 pub(crate) enum Obstacle {
-    /// The block breaks this rule.
+    /// The block violates a consensus rule.
     Invalid(Box<ImportError>),
-    /// The block is valid only under this variant, which the log must record first.
+    /// The block is valid only under this client variant of the proof-of-authority rules, which the
+    /// log must record first.
     OtherVariant(Variant),
 }
 
 impl Engine {
-    /// Executes a block on the end of `branch`, and appends it if it is valid. Blocks while it
-    /// does.
+    /// Executes a block at the tip of `branch`, and appends it if it is valid. Blocks the calling
+    /// thread.
     pub(crate) fn extend(
         &self,
         branch: &mut Branch,
@@ -48,13 +49,13 @@ impl Engine {
     ) -> Result<Option<Obstacle>, NodeError> {
         let parent = tip_header(&self.chain, branch)?;
         let rules = PayloadRules::of_followed(&self.builder, &block.header);
-        let given = (*hash, block, access_list.as_ref());
+        let payload = PayloadInput { hash: *hash, block, access_list: access_list.as_ref() };
         match validate::validate(
             &self.builder,
             &rules,
             branch,
             &parent,
-            given,
+            payload,
             transactions.as_deref(),
         )? {
             Verdict::Valid(candidate) => {
@@ -74,8 +75,9 @@ impl Engine {
         }
     }
 
-    /// Returns another variant under which a foreign block has its header's state root. Other
-    /// members do not know the variant, so the block is executed here alone.
+    /// Returns another client variant of the proof-of-authority rules under which a followed block
+    /// yields its header's state root. Other members do not know the variant, so the block is
+    /// executed only locally.
     fn find_variant(
         &self,
         rules: &PayloadRules,
@@ -83,8 +85,8 @@ impl Engine {
         hash: B256,
         Block { header, body }: &Block<TxEnvelope>,
     ) -> Result<Option<Variant>, NodeError> {
-        let listed: Vec<_> = body.transactions.iter().enumerate().collect();
-        let recovered = recover_block(&rules.spec, header.number, &listed);
+        let indexed: Vec<_> = body.transactions.iter().enumerate().collect();
+        let recovered = recover_block(&rules.spec, header.number, &indexed);
         let transactions: Vec<_> = recovered.into_iter().flatten().collect();
         let withdrawals = body.withdrawals.as_ref().map_or(&[][..], |list| list.as_slice());
         let state = BranchState::new(&self.chain, branch)?;

@@ -14,9 +14,9 @@ use blockraft_primitives::{
 use blockraft_replica::{Branch, HeadGoal, HeadPlan, ReplicaError, plan_head};
 use tokio::time::Instant;
 
-/// A change of the head that is due.
+/// A change of the head, the finality or the requested payload build that is to be proposed.
 struct HeadMove {
-    /// The block that shall be the head: the end of the branch, or the head as it is.
+    /// Hash of the new head: the tip of the branch, or the current head if that does not move.
     goal: B256,
     branch: Branch,
     finality: Finality,
@@ -24,6 +24,7 @@ struct HeadMove {
 }
 
 impl Engine {
+    /// Handles `engine_forkchoiceUpdated`.
     pub(super) async fn forkchoice(
         &mut self,
         state: ForkchoiceState,
@@ -82,17 +83,18 @@ impl Engine {
             let is_valid = |request: &&PayloadRequest| request.timestamp > parent.timestamp;
             let build = request.as_deref().filter(is_valid).cloned();
             let build = build.map(|request| PayloadBuild { parent: head, request });
-            let now = self.chain.store.head();
-            let (goal, finality) = if self.is_behind(&branch, &parent, build.as_ref(), &now)? {
-                (now.hash(), self.later_finality(&state)?)
-            } else {
-                (head, self.finality(&branch, &state)?)
-            };
-            let change = HeadMove { goal, branch, finality, build: build.clone() };
-            self.carry_out(change, &now, deadline).await?;
-            let now = self.chain.store.head();
-            if now.hash() == goal {
-                self.payloads.prune(now.number);
+            let current_head = self.chain.store.head();
+            let (target, finality) =
+                if self.is_behind(&branch, &parent, build.as_ref(), &current_head)? {
+                    (current_head.hash(), self.later_finality(&state)?)
+                } else {
+                    (head, self.finality(&branch, &state)?)
+                };
+            let change = HeadMove { goal: target, branch, finality, build: build.clone() };
+            self.carry_out(change, &current_head, deadline).await?;
+            let current_head = self.chain.store.head();
+            if current_head.hash() == target {
+                self.payloads.prune(current_head.number);
                 self.client_head = head;
                 return match (build, request) {
                     (Some(build), _) => Ok(updated.with_payload_id(self.builds.begin(build))),
@@ -104,20 +106,21 @@ impl Engine {
         Err(head_moving_error())
     }
 
-    /// Makes the end of a validated branch the head, and sets the safe and finalized blocks.
+    /// Makes the tip of a validated branch the head, and sets the safe and finalized blocks.
     pub(crate) async fn move_head(
         &self,
         branch: Branch,
         finality: Finality,
         deadline: Instant,
     ) -> Result<(), EngineError> {
-        let goal = branch.payloads.last().map_or(branch.ancestor.1, |tip| tip.header.hash());
+        let target = branch.payloads.last().map_or(branch.ancestor.1, |tip| tip.header.hash());
         let head = self.chain.store.head();
-        if branch.payloads.is_empty() && goal != head.hash() {
+        if branch.payloads.is_empty() && target != head.hash() {
             return Err(head_moving_error());
         }
-        self.carry_out(HeadMove { goal, branch, finality, build: None }, &head, deadline).await?;
-        if self.chain.store.head().hash() == goal { Ok(()) } else { Err(head_moving_error()) }
+        self.carry_out(HeadMove { goal: target, branch, finality, build: None }, &head, deadline)
+            .await?;
+        if self.chain.store.head().hash() == target { Ok(()) } else { Err(head_moving_error()) }
     }
 
     /// Reports an unknown head only once, because clients send it repeatedly.
@@ -135,14 +138,14 @@ impl Engine {
 
     fn plan(&self, state: &ForkchoiceState) -> Result<HeadPlan, EngineError> {
         let finality = *self.chain.finality.borrow();
-        let goal = HeadGoal {
+        let target = HeadGoal {
             head: state.head_block_hash,
             safe: state.safe_block_hash,
             finalized: state.finalized_block_hash,
             head_now: self.chain.store.head().number,
             finalized_now: self.committed(&finality.finalized)?.unwrap_or(0),
         };
-        plan_head(&self.payloads, &goal, |hash| self.committed(hash))
+        plan_head(&self.payloads, &target, |hash| self.committed(hash))
     }
 
     /// Returns whether this member's consensus client lags behind the `head` set by another
@@ -159,15 +162,21 @@ impl Engine {
         if tip.number >= head.number || time > head.timestamp || self.proposer.is_alone() {
             return Ok(false);
         }
-        Ok(self.committed(&self.client_head)?.is_none_or(|named| named <= branch.ancestor.0))
+        Ok(self
+            .committed(&self.client_head)?
+            .is_none_or(|requested| requested <= branch.ancestor.0))
     }
 
     /// Returns the safe and finalized blocks after a call from a lagging client. Neither moves
     /// backwards or off the chain.
     fn later_finality(&self, state: &ForkchoiceState) -> Result<Finality, EngineError> {
         let known = *self.chain.finality.borrow();
-        let later = |named: B256, known: B256| -> Result<B256, EngineError> {
-            Ok(if self.committed(&named)? > self.committed(&known)? { named } else { known })
+        let later = |requested: B256, known: B256| -> Result<B256, EngineError> {
+            Ok(if self.committed(&requested)? > self.committed(&known)? {
+                requested
+            } else {
+                known
+            })
         };
         Ok(Finality {
             safe: later(state.safe_block_hash, known.safe)?,
@@ -188,11 +197,15 @@ impl Engine {
         if !finalized.is_zero() && height(&finalized)? < height(&known.finalized)? {
             return Ok(known);
         }
-        let or = |named: B256, known: B256| if named.is_zero() { known } else { named };
-        Ok(Finality { safe: or(safe, known.safe), finalized: or(finalized, known.finalized) })
+        let or_known =
+            |requested: B256, known: B256| if requested.is_zero() { known } else { requested };
+        Ok(Finality {
+            safe: or_known(safe, known.safe),
+            finalized: or_known(finalized, known.finalized),
+        })
     }
 
-    /// Proposes the entries that move the current `head` to the goal. Entries that no longer fit
+    /// Proposes the entries that move the current `head` to the target. Entries that no longer fit
     /// the chain are skipped when applied, so the caller must check the resulting head.
     async fn carry_out(
         &self,
@@ -200,24 +213,27 @@ impl Engine {
         head: &Sealed<Header>,
         deadline: Instant,
     ) -> Result<(), EngineError> {
-        let HeadMove { goal, branch, finality, build } = change;
+        let HeadMove { goal: target, branch, finality, build } = change;
         let is_new =
             |build: &PayloadBuild| self.chain.named.lock().builds().all(|known| known != build);
         let build = build.filter(is_new);
         let known_finality = *self.chain.finality.borrow();
-        if goal == head.hash() && finality == known_finality && build.is_none() {
+        if target == head.hash() && finality == known_finality && build.is_none() {
             return Ok(());
         }
-        let moves = goal != head.hash();
-        let stays = (head.number, head.hash());
-        let (mut ancestor, mut rest) =
-            if moves { (branch.ancestor, &branch.payloads[..]) } else { (stays, &[][..]) };
+        let moves_head = target != head.hash();
+        let current_head = (head.number, head.hash());
+        let (mut ancestor, mut rest) = if moves_head {
+            (branch.ancestor, &branch.payloads[..])
+        } else {
+            (current_head, &[][..])
+        };
         if ancestor.0 < head.number {
             self.proposer.check_unwind(ancestor.0, deadline).await?;
         }
         let mut from = head.hash();
         loop {
-            // All in one step, unless they are too long for an entry.
+            // All payloads go into one entry, unless it would be too large.
             let mut count = rest.len();
             let entry = loop {
                 let is_last = count == rest.len();
@@ -235,15 +251,16 @@ impl Engine {
                 }
                 count /= 2;
             };
-            let (now, later) = rest.split_at(count);
-            if let Some(last) = now.last() {
+            let (included, remaining) = rest.split_at(count);
+            if let Some(last) = included.last() {
                 ancestor = (last.header.number, last.header.hash());
             }
             self.proposer.propose(entry, ancestor.1, deadline).await?;
-            if later.is_empty() {
+            if remaining.is_empty() {
                 return Ok(());
             }
-            (from, rest) = (ancestor.1, later);
+            from = ancestor.1;
+            rest = remaining;
         }
     }
 }

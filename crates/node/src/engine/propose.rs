@@ -19,10 +19,10 @@ use tokio::{
 
 /// How long to wait for the expected head; a later entry may have replaced it.
 const FOLLOW_PATIENCE: Duration = Duration::from_millis(100);
-/// Pause before the voters are asked for their history again.
+/// Delay before the voters are queried again for their retained history.
 const HISTORY_RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// Proposes entries through the current leader.
+/// Proposes the Engine API's log entries through the current leader.
 #[derive(Clone)]
 pub(crate) struct Proposer {
     pub(crate) chain: Arc<Chain>,
@@ -30,18 +30,18 @@ pub(crate) struct Proposer {
     pub(crate) spawner: Spawner,
 }
 
-/// A proposal in progress.
+/// The handle of a background task that replicates a payload through the log.
 pub(super) type Proposal = JoinHandle<Result<bool, EngineError>>;
 
 impl Proposer {
-    /// Whether the cluster has no other member.
+    /// Returns whether the cluster has no other member.
     pub(super) fn is_alone(&self) -> bool {
         self.peers.raft.status().borrow().members.len() == 1
     }
 
     /// Fails unless a majority of the voters can unwind to block `to`.
     pub(super) async fn check_unwind(&self, to: u64, deadline: Instant) -> Result<(), EngineError> {
-        let asked = async {
+        let query = async {
             loop {
                 match history::of_majority(&self.chain.store, &self.peers, to).await {
                     Some(history) => return history.oldest,
@@ -49,7 +49,7 @@ impl Proposer {
                 }
             }
         };
-        let oldest = timeout_at(deadline, asked).await.map_err(|_| self.unavailable())?;
+        let oldest = timeout_at(deadline, query).await.map_err(|_| self.unavailable())?;
         if to < oldest {
             return Err(EngineError::TooDeepReorg(format!(
                 "block {to} is below the history of a majority of the voters, which begins at {oldest}"
@@ -58,21 +58,21 @@ impl Proposer {
         Ok(())
     }
 
-    /// Proposes an entry, and waits until it is applied here too: the head is `expected` then,
-    /// unless the entry did not fit the chain or another one followed it.
+    /// Proposes an entry, and waits until it is applied locally too. The head is then
+    /// `expected_head`, unless the entry did not fit the chain or another one followed it.
     pub(super) async fn propose(
         &self,
         entry: Bytes,
-        expected: B256,
+        expected_head: B256,
         deadline: Instant,
     ) -> Result<(), EngineError> {
         if !self.commit(entry, deadline).await? {
             return Ok(());
         }
         let mut progress = self.peers.progress.clone();
-        let is_head = |_: &u64| self.chain.store.head().hash() == expected;
-        let follows = async { progress.wait_for(is_head).await.is_ok() };
-        match timeout_at(deadline.min(Instant::now() + FOLLOW_PATIENCE), follows).await {
+        let is_head = |_: &u64| self.chain.store.head().hash() == expected_head;
+        let head_reached = async { progress.wait_for(is_head).await.is_ok() };
+        match timeout_at(deadline.min(Instant::now() + FOLLOW_PATIENCE), head_reached).await {
             Ok(true) => Ok(()),
             Ok(false) | Err(_) => self.catch_up(deadline).await,
         }
@@ -94,8 +94,12 @@ impl Proposer {
                 entry.len()
             )));
         }
-        let here = || propose_here(&self.peers.raft, entry.clone().into());
-        match self.peers.at_leader(&Request::Propose(entry.clone()), here, deadline).await {
+        let propose_locally = || propose_here(&self.peers.raft, entry.clone().into());
+        match self
+            .peers
+            .at_leader(&Request::Propose(entry.clone()), propose_locally, deadline)
+            .await
+        {
             Ok(Response::Proposed { accepted }) => Ok(accepted),
             Ok(_) | Err(_) => Err(self.unavailable()),
         }
@@ -119,15 +123,15 @@ impl Proposer {
 
     /// Fetches a payload from the other members. Returns `None` if none has it.
     pub(super) async fn fetch(&self, hash: B256) -> Option<NamedPayload> {
-        let mut answers: FuturesUnordered<_> = self
+        let mut responses: FuturesUnordered<_> = self
             .peers
             .others()
             .into_iter()
             .map(|peer| self.peers.named_payload(peer, hash))
             .collect();
-        while let Some(answer) = answers.next().await {
-            if answer.is_some() {
-                return answer;
+        while let Some(response) = responses.next().await {
+            if response.is_some() {
+                return response;
             }
         }
         None

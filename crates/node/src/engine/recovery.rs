@@ -26,14 +26,14 @@ const GROUP_LEN: usize = 8;
 /// Recovery overlaps execution only if each thread has at least this many chunks to recover.
 const CHUNKS_PER_THREAD_MIN: usize = 2;
 
-/// Transactions with their senders, or the first violation among them.
+/// Transactions with their senders, or the first consensus error among them.
 type Recovered = Result<Vec<Transaction>, ConsensusError>;
 
-/// A function that recovers transactions of a block, given with their indices.
+/// A function that recovers the senders of a block's transactions, each given with its index.
 type RecoverFn =
     fn(&ChainSpec, u64, &[(usize, &TxEnvelope)]) -> Vec<Result<Transaction, ConsensusError>>;
 
-/// The transactions of a block whose senders are needed.
+/// Recovers the senders of a payload's transactions, reusing those that the pool knows.
 pub(super) struct SenderRecovery<'a> {
     spec: &'a ChainSpec,
     number: u64,
@@ -69,7 +69,7 @@ impl<'a> SenderRecovery<'a> {
     }
 
     /// Recovers all senders, and returns them with the outcomes of the transactions that were
-    /// executed meanwhile. There are none for a short block or one of plain transfers. The
+    /// executed meanwhile. There are none for a short block or one of plain value transfers. The
     /// transactions of `input` are not used.
     pub(super) fn recover_and_execute(
         &self,
@@ -98,7 +98,8 @@ impl<'a> SenderRecovery<'a> {
 
     /// Recovers all senders in block order on `helpers` threads of the rayon pool, while this
     /// thread runs `consume`. Its iterator yields the first transactions in groups, until a helper
-    /// has nothing left to do. It recovers senders instead of waiting.
+    /// has nothing left to do. The iterator recovers senders itself instead of waiting for a
+    /// helper.
     fn recover_beside(
         &self,
         helpers: usize,

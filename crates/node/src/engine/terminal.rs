@@ -6,8 +6,8 @@ use alloy_primitives::U256;
 use blockraft_primitives::StateError;
 use blockraft_storage::Store;
 
-/// The block that reached the terminal total difficulty. It is searched for only once, because no
-/// block up to it is ever unwound.
+/// Finds the block that reached the terminal total difficulty. That block is searched for only
+/// once, because no block up to it is ever unwound.
 #[derive(Debug)]
 pub(super) struct TerminalBlock {
     /// The terminal total difficulty. If the genesis file has none, any block is accepted.
@@ -38,8 +38,8 @@ impl TerminalBlock {
         self.seen = self.seen.max(store.genesis().header.number);
         while self.block.is_none() && self.seen <= header.number {
             let number = self.seen;
-            let seen = store.header(number)?.ok_or(StateError::UnknownBlock(number))?;
-            self.sum = self.sum.saturating_add(seen.difficulty);
+            let examined = store.header(number)?.ok_or(StateError::UnknownBlock(number))?;
+            self.sum = self.sum.saturating_add(examined.difficulty);
             self.block = (self.sum >= terminal).then_some(number);
             self.seen += 1;
         }

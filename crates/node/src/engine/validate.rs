@@ -1,6 +1,6 @@
-//! Validation of a payload by the rules of its fork.
+//! Validation of a payload by the rules of its hardfork.
 
-use super::{BranchState, recovery::SenderRecovery};
+use super::{BranchState, PayloadInput, recovery::SenderRecovery};
 use crate::{
     chain::{BlockBuilder, Chain, ParentAccess},
     clock::Stopwatch,
@@ -25,7 +25,7 @@ use blockraft_validation::{
 };
 use std::sync::Arc;
 
-/// The rules of the payloads of one chain, as they are set now.
+/// The rules by which payloads are validated under the chain's current settings.
 #[derive(Clone, Debug)]
 pub(super) struct PayloadRules {
     pub(super) spec: Arc<ChainSpec>,
@@ -61,37 +61,39 @@ impl PayloadRules {
     pub(super) fn of_followed(builder: &BlockBuilder, header: &Header) -> Self {
         let store = &builder.chain.store;
         let spec = builder.spec_of_payload(header);
-        // The rules of signers decide on equal timestamps themselves, and their genesis has the key
-        // only for its block time.
-        let has_signers = spec.signers().is_some();
-        let has_key = store.genesis().genesis.config.extra_fields.contains_key("blockraft");
-        let is_clusters = Origin::is_marked(header) || (has_key && !has_signers);
+        // Proof-of-authority rules decide on equal timestamps themselves, and such a genesis has
+        // the `blockraft` key only for its block time.
+        let is_poa = spec.signers().is_some();
+        let has_blockraft_key =
+            store.genesis().genesis.config.extra_fields.contains_key("blockraft");
+        let is_cluster_block = Origin::is_marked(header) || (has_blockraft_key && !is_poa);
         let gasless = store.settings().at(header.number).gasless;
         let headers = HeaderRules {
-            equal_timestamps: is_clusters,
+            equal_timestamps: is_cluster_block,
             gasless,
             genesis_base_fee: store.genesis().genesis.base_fee_per_gas,
         };
-        Self { spec, headers, system_contracts: !is_clusters && !has_signers }
+        Self { spec, headers, system_contracts: !is_cluster_block && !is_poa }
     }
 
-    /// Whether blocks of this chain have no base fee.
+    /// Returns whether blocks of this chain have no base fee.
     pub(super) fn gasless(&self) -> bool {
         self.headers.gasless
     }
 }
 
-/// Checks and executes `block`, whose hash is known, on the end of `branch`, whose header is
-/// `parent`. An error means that this node could not determine the payload's validity. `recovered`
-/// holds the block's transactions with their senders, if the caller has them.
+/// Validates and executes a payload at the tip of `branch`, whose header is `parent`. An error
+/// means that this node could not determine the payload's validity. `recovered` holds the block's
+/// transactions with their senders, if the caller has them.
 pub(super) fn validate(
     builder: &BlockBuilder,
     rules: &PayloadRules,
     branch: &Branch,
     parent: &Sealed<Header>,
-    (hash, block, access_list): (B256, &Block<TxEnvelope>, Option<&BlockAccessList>),
+    payload: PayloadInput<'_>,
     recovered: Option<&[Transaction]>,
 ) -> Result<Verdict, NodeError> {
+    let PayloadInput { hash, block, access_list } = payload;
     let chain = &builder.chain;
     let state = BranchState::new(chain, branch)?;
     let early_state = access_list.is_none().then_some(&state);
@@ -113,11 +115,11 @@ pub(super) fn validate(
         hashing.record_stage("root");
         root
     };
-    let by_list = match access_list {
+    let bal_result = match access_list {
         Some(list) => builder.execute_listed(input, list, &state, root_of)?,
         None => None,
     };
-    let executed = match by_list {
+    let executed = match bal_result {
         Some((executed, root)) => Ok((executed, Some(root))),
         None => run(builder, input, early, branch, &state)?
             .map(|executed| (executed, None))
@@ -206,7 +208,7 @@ fn name_rule(
     access_list: Option<&BlockAccessList>,
     transaction_count: usize,
 ) -> ImportError {
-    let is_of_list = matches!(
+    let is_bal_hash_mismatch = matches!(
         &error,
         ImportError::Execution(ExecutionError::Header {
             mismatch: HeaderMismatch::AccessListHash { .. },
@@ -214,12 +216,13 @@ fn name_rule(
         })
     );
     let broken = access_list
-        .filter(|_| is_of_list)
+        .filter(|_| is_bal_hash_mismatch)
         .and_then(|list| validate_block_access_list(list, transaction_count).err());
     broken.map_or(error, |rule| ConsensusError::AccessList { rule }.into())
 }
 
-/// Executes a block. The inner error is the block's fault, or a failed read of the state.
+/// Executes a block without using a block access list. The inner error means an invalid block or a
+/// failed state read.
 fn run(
     builder: &BlockBuilder,
     input: BlockInput<'_>,
@@ -230,7 +233,7 @@ fn run(
     let execution = Stopwatch::start();
     let mut failure = None;
     let executed = if input.spec.is_byzantium_active_at_block(input.header.number) {
-        builder.execute_payload(input, early, (access_of(branch), state))
+        builder.execute_payload(input, early, access_of(branch), state)
     } else {
         // Receipts carry the state root after their transaction. These changes belong to no block,
         // so they get no hash.
@@ -259,7 +262,7 @@ fn ancestors(chain: &Chain, branch: &Branch) -> Result<Vec<Ancestor>, NodeError>
     Ok(ancestors)
 }
 
-/// The members that have the state at the end of a branch.
+/// Returns which members have the state at the tip of a branch.
 pub(super) fn access_of(branch: &Branch) -> ParentAccess {
     if branch.payloads.is_empty() { ParentAccess::Everywhere } else { ParentAccess::OnlyHere }
 }

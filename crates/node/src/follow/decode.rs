@@ -7,10 +7,10 @@ use alloy_rlp::PayloadView;
 use serde::Deserialize;
 use serde_json::Value;
 
-/// A block that cannot be decoded.
+/// The reason why an upstream's block cannot be decoded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Undecodable {
-    /// The block's hash, or zero if not even that is known.
+    /// The block's hash, or zero if it is unknown.
     pub(super) hash: B256,
     pub(super) reason: String,
 }
@@ -32,20 +32,21 @@ pub(super) fn from_rlp(raw: &[u8]) -> Result<Block<TxEnvelope>, Undecodable> {
     })
 }
 
-/// Encodes a result of `eth_getBlockByNumber` with whole transactions as RLP. Decoding that
+/// Encodes a result of `eth_getBlockByNumber` with full transactions as RLP. Decoding that
 /// computes the transactions' hashes, which the JSON only claims.
 pub(super) fn json_to_rlp(mut json: Value, ommers: &[Value]) -> Result<Bytes, Undecodable> {
     let hash = B256::deserialize(&json["hash"]).unwrap_or_default();
     let unreadable =
         |part: &str| Undecodable { hash, reason: format!("its {part} cannot be read") };
-    let Some(Value::Array(listed)) = json.get_mut("transactions").map(Value::take) else {
+    let Some(Value::Array(json_transactions)) = json.get_mut("transactions").map(Value::take)
+    else {
         return Err(unreadable("transactions"));
     };
-    let mut types = listed.iter().filter_map(|tx| U8::deserialize(&tx["type"]).ok());
-    if let Some(reason) = types.find_map(|kind| foreign_type(kind.to())) {
+    let mut types = json_transactions.iter().filter_map(|tx| U8::deserialize(&tx["type"]).ok());
+    if let Some(reason) = types.find_map(|tx_type| foreign_type(tx_type.to())) {
         return Err(Undecodable { hash, reason });
     }
-    let transactions: Option<Vec<_>> = listed.into_iter().map(transaction).collect();
+    let transactions: Option<Vec<_>> = json_transactions.into_iter().map(transaction).collect();
     let ommers: Result<Vec<_>, _> = ommers.iter().map(Header::deserialize).collect();
     let withdrawals = Option::<Withdrawals>::deserialize(&json["withdrawals"]);
     let mut header = Header::deserialize(&json).map_err(|_| unreadable("header"))?;
@@ -61,13 +62,13 @@ pub(super) fn json_to_rlp(mut json: Value, ommers: &[Value]) -> Result<Bytes, Un
     Ok(alloy_rlp::encode(Block { header, body }).into())
 }
 
-/// Reads a transaction in the form of `eth_getTransactionByHash`, without any blobs.
+/// Decodes a transaction in the form of `eth_getTransactionByHash`, without any blobs.
 pub(super) fn transaction(mut json: Value) -> Option<TxEnvelope> {
     json.as_object_mut()?.remove("blobs");
     serde_json::from_value(json).ok()
 }
 
-/// Returns the items of an RLP list, or none if the bytes are no list.
+/// Returns the items of an RLP list, or none if the bytes are not a list.
 fn items(mut raw: &[u8]) -> Vec<&[u8]> {
     match alloy_rlp::Header::decode_raw(&mut raw) {
         Ok(PayloadView::List(items)) => items,
@@ -75,15 +76,16 @@ fn items(mut raw: &[u8]) -> Vec<&[u8]> {
     }
 }
 
-/// Returns the refusal of a transaction type that Ethereum does not have.
-fn foreign_type(kind: u8) -> Option<String> {
-    let chain = match kind {
+/// Returns the reason for rejecting a block with this transaction type, or `None` if it is one of
+/// Ethereum's types.
+fn foreign_type(tx_type: u8) -> Option<String> {
+    let chain = match tx_type {
         0..=4 => return None,
         0x7e => "an OP Stack chain",
         0x64..=0x6a | 0x78 => "an Arbitrum chain",
         _ => "a chain with its own transaction types",
     };
-    Some(format!("it has a transaction of type {kind:#x}, and {chain} cannot be followed"))
+    Some(format!("it has a transaction of type {tx_type:#x}, and {chain} cannot be followed"))
 }
 
 #[cfg(test)]
@@ -95,12 +97,12 @@ mod tests {
     fn transaction_types_of_other_chains_are_refused_by_name() {
         #[derive(alloy_rlp::RlpEncodable)]
         struct RawBlock(Header, Vec<Bytes>, Vec<Header>);
-        for (kind, name) in [(0x7e_u8, "OP Stack"), (0x6a, "Arbitrum")] {
-            let block = RawBlock(Header::default(), vec![vec![kind, 0xc0].into()], Vec::new());
+        for (tx_type, name) in [(0x7e_u8, "OP Stack"), (0x6a, "Arbitrum")] {
+            let block = RawBlock(Header::default(), vec![vec![tx_type, 0xc0].into()], Vec::new());
             let refused = from_rlp(&alloy_rlp::encode(block)).unwrap_err();
             assert!(refused.reason.contains(name), "{refused:?}");
             assert_eq!(refused.hash, Header::default().hash_slow());
-            let json = json!({ "transactions": [{ "type": U8::from(kind) }] });
+            let json = json!({ "transactions": [{ "type": U8::from(tx_type) }] });
             assert_eq!(json_to_rlp(json, &[]).unwrap_err().reason, refused.reason);
         }
     }

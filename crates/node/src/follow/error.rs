@@ -1,10 +1,10 @@
-//! The errors of a take-over.
+//! The errors of a take-over by a running cluster.
 
 use crate::{peers::LeaderError, settings::WriteError};
 use alloy_eips::BlockNumHash;
 use alloy_primitives::B256;
 
-/// Why a following cluster did not take its chain over.
+/// The reason why a running cluster did not take over the chain that it follows.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TakeOverFailure {
     #[error("no leader is known: start a majority of the members")]

@@ -20,17 +20,19 @@ use std::{
 
 /// The JSON-RPC code of a method that does not exist.
 pub(super) const METHOD_NOT_FOUND: i32 = -32601;
-/// The most uncles of a block that are fetched. A block with more than two is invalid.
+/// The maximum number of uncles that are fetched for one block. A block with more than two is
+/// invalid.
 const OMMER_COUNT_MAX: usize = 3;
 
-/// The reason why a batch ends before its last block.
+/// The reason why a batch of upstream blocks ends before the last requested block.
 #[derive(Debug)]
 pub(super) enum Shortfall {
     /// The source did not deliver the next block.
     Unavailable(ForkError),
-    /// The next block is invalid whatever the state.
+    /// The next block is invalid, for the given reason.
     Invalid(BlockNumHash, String),
-    /// The next block, which has this height, needs another variant.
+    /// The next block, which has this height, is valid only under another client's variant of the
+    /// rules.
     OtherVariant(u64, Variant),
 }
 
@@ -40,12 +42,12 @@ impl From<ForkError> for Shortfall {
     }
 }
 
-/// Consecutive blocks, each of which builds on the one before.
+/// Consecutive blocks fetched from the upstream, each of which builds on the one before.
 #[derive(Debug, Default)]
 pub(super) struct Batch {
     pub(super) blocks: Vec<FollowedBlock>,
     pub(super) shortfall: Option<Shortfall>,
-    /// The source's tags, as they were before the first block was requested.
+    /// The source's safe and finalized blocks, as they were before the first block was requested.
     pub(super) tags: FinalityTags,
     /// The result of `blockraft_settings`, which was requested after the last block.
     pub(super) settings: Option<Value>,
@@ -55,10 +57,14 @@ pub(super) struct Batch {
     pub(super) block_bytes_max: usize,
 }
 
-/// A block's RLP, with the hash that the source has named for it.
-type RawBlock = (Bytes, Option<B256>);
+/// A fetched block that is not decoded yet.
+struct RawBlock {
+    rlp: Bytes,
+    /// The hash that the source claims for the block. Only a block fetched as JSON has one.
+    claimed_hash: Option<B256>,
+}
 
-/// The blocks that a batch should hold.
+/// The range of block numbers to fetch into one batch.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Range {
     pub(super) first: u64,
@@ -72,15 +78,18 @@ pub(super) struct Range {
 impl Source {
     /// Fetches blocks until the range is complete, the batch is full, or one is not delivered.
     pub(super) async fn fetch(&self, spec: &Arc<ChainSpec>, range: Range) -> Batch {
-        let tags = self.view.lock().tags;
-        let mut batch = Batch { tags, spec: Some(spec.clone()), ..Batch::default() };
+        let finality_tags = self.view.lock().tags;
+        let mut batch = Batch { tags: finality_tags, spec: Some(spec.clone()), ..Batch::default() };
         batch.shortfall = self.fetch_blocks(spec, range, &mut batch).await.err();
         self.add_access_lists(&mut batch.blocks).await;
         if batch.blocks.iter().any(|fetched| Origin::is_marked(&fetched.block.header)) {
             match self.upstream.request("blockraft_settings", json!([])).await {
                 Ok(settings) => batch.settings = settings,
                 Err(error) if error.is_unsupported() => {}
-                Err(error) => (batch.blocks, batch.shortfall) = (Vec::new(), Some(error.into())),
+                Err(error) => {
+                    batch.blocks = Vec::new();
+                    batch.shortfall = Some(error.into());
+                }
             }
         }
         tokio::task::block_in_place(|| {
@@ -103,7 +112,7 @@ impl Source {
             let numbers = next..=range.last.min(next + count - 1);
             for raw in self.raw_blocks(numbers).await {
                 let raw = raw?;
-                let len = raw.0.len();
+                let len = raw.rlp.len();
                 let fetched = self.decode(spec, next, raw)?;
                 let parent = fetched.block.header.parent_hash;
                 if batch.blocks.last().is_some_and(|last| last.hash != parent) {
@@ -112,7 +121,8 @@ impl Source {
                 }
                 batch.blocks.push(fetched);
                 batch.block_bytes_max = batch.block_bytes_max.max(len);
-                (next, bytes) = (next + 1, bytes + len);
+                next += 1;
+                bytes += len;
             }
         }
         Ok(())
@@ -122,24 +132,25 @@ impl Source {
         &self,
         spec: &ChainSpec,
         number: u64,
-        (raw, named): RawBlock,
+        raw: RawBlock,
     ) -> Result<FollowedBlock, Shortfall> {
-        let block = decode::from_rlp(&raw).map_err(|error| undecodable(number, error))?;
+        let block = decode::from_rlp(&raw.rlp).map_err(|error| undecodable(number, error))?;
         if block.header.number != number {
             return Err(self.missing(number));
         }
         let hash = spec.hash_header(&block.header);
-        match named.filter(|named| *named != hash) {
+        match raw.claimed_hash.filter(|claimed| *claimed != hash) {
             None => Ok(FollowedBlock { hash, block, access_list: None, transactions: None }),
-            Some(named) => {
+            Some(claimed) => {
                 self.bad_blocks.insert(block);
                 let rule = format!("its header has the hash {hash}");
-                Err(Shortfall::Invalid(BlockNumHash { number, hash: named }, rule))
+                Err(Shortfall::Invalid(BlockNumHash { number, hash: claimed }, rule))
             }
         }
     }
 
-    /// Returns one result for each block, by `debug_getRawBlock` where the source has it.
+    /// Fetches the RLP of each block, with `debug_getRawBlock` if the source supports it and from
+    /// JSON otherwise.
     async fn raw_blocks(&self, numbers: RangeInclusive<u64>) -> Vec<Result<RawBlock, Shortfall>> {
         if !self.lacks_raw_blocks.load(Ordering::Relaxed) {
             let call = |number| Call::new("debug_getRawBlock", json!([U64::from(number)]));
@@ -148,14 +159,15 @@ impl Source {
             match outcomes.first() {
                 Some(Err(error)) if error.is_unsupported() => {
                     // Another JSON-RPC error may concern only this block.
-                    let is_lasting = error.remote().is_none_or(|e| e.code == METHOD_NOT_FOUND);
-                    self.lacks_raw_blocks.store(is_lasting, Ordering::Relaxed);
+                    let is_permanent = error.remote().is_none_or(|e| e.code == METHOD_NOT_FOUND);
+                    self.lacks_raw_blocks.store(is_permanent, Ordering::Relaxed);
                 }
                 _ => {
                     let read = |(number, outcome)| -> Result<RawBlock, Shortfall> {
                         let raw = self.upstream.decode::<Option<Bytes>>(outcome)?;
                         let raw = raw.filter(|raw| !raw.is_empty());
-                        Ok((raw.ok_or_else(|| self.missing(number))?, None))
+                        let rlp = raw.ok_or_else(|| self.missing(number))?;
+                        Ok(RawBlock { rlp, claimed_hash: None })
                     };
                     return numbers.zip(outcomes).map(read).collect();
                 }
@@ -173,7 +185,7 @@ impl Source {
         blocks
     }
 
-    /// Encodes a block from JSON, after fetching its uncles.
+    /// Encodes a JSON block as RLP, after fetching its uncles.
     async fn encode(&self, number: u64, json: Value) -> Result<RawBlock, Shortfall> {
         let hash = B256::deserialize(&json["hash"]).map_err(|_| self.missing(number))?;
         let mut ommers = Vec::new();
@@ -183,16 +195,16 @@ impl Source {
             let ommer: Option<Value> = self.upstream.request(method, params).await?;
             ommers.push(ommer.ok_or_else(|| self.missing(number))?);
         }
-        let raw = decode::json_to_rlp(json, &ommers).map_err(|error| undecodable(number, error))?;
-        Ok((raw, Some(hash)))
+        let rlp = decode::json_to_rlp(json, &ommers).map_err(|error| undecodable(number, error))?;
+        Ok(RawBlock { rlp, claimed_hash: Some(hash) })
     }
 
-    /// Adds the access lists that match their headers. A block without one is executed, and the
-    /// hash of its list is checked.
+    /// Fetches the block access lists, and attaches those that match their headers. For a block
+    /// without one, execution computes the BAL and checks its hash.
     async fn add_access_lists(&self, blocks: &mut [FollowedBlock]) {
-        let has_list =
+        let has_bal =
             |fetched: &FollowedBlock| fetched.block.header.block_access_list_hash.is_some();
-        let first = blocks.iter().position(has_list).unwrap_or(blocks.len());
+        let first = blocks.iter().position(has_bal).unwrap_or(blocks.len());
         let call = |fetched: &FollowedBlock| {
             let number = U64::from(fetched.block.header.number);
             Call::new("debug_getRawBlockAccessList", json!([number]))
@@ -215,8 +227,8 @@ impl Source {
 /// Recovers a block's senders while an earlier batch is executed. Validation reports a signature
 /// that is invalid.
 fn recover_senders(spec: &ChainSpec, fetched: &mut FollowedBlock) {
-    let listed: Vec<_> = fetched.block.body.transactions.iter().enumerate().collect();
-    let recovered = recover_block(spec, fetched.block.header.number, &listed);
+    let indexed: Vec<_> = fetched.block.body.transactions.iter().enumerate().collect();
+    let recovered = recover_block(spec, fetched.block.header.number, &indexed);
     fetched.transactions = recovered.into_iter().map(Result::ok).collect();
 }
 

@@ -1,45 +1,34 @@
-//! Passes transactions, and the reads that depend on the upstream's pool, on to the upstream.
+//! Forwards transactions, and the reads that depend on the upstream's pool, to the upstream.
 //!
 //! They go through the leader, so that one member decides when forwarding stops, and a member needs
 //! no URL of its own.
 
 use super::{
     fetch::METHOD_NOT_FOUND,
-    service::{FollowService, READ_TIMEOUT, Reply, Request},
+    messages::{READ_TIMEOUT, Reply, Request, SEND_TIMEOUT, SendOutcome},
+    service::FollowService,
     source::Source,
     targets::TargetState,
 };
 use crate::peers::{LeaderError, PeerError};
-use alloy_primitives::{B256, Bytes};
+use alloy_primitives::Bytes;
 use blockraft_api::{FollowBackend, SubmitError, Verdict, async_trait};
 use blockraft_primitives::{Finality, limits::LEADER_WAIT_MS};
 use blockraft_replica::admission_rules;
 use blockraft_txpool::{PoolError, check_raw_allowlists, hash_of};
 use blockraft_upstream::{Call, RemoteError, Retry};
-use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::{sync::atomic::Ordering, time::Duration};
 use tokio::time::{Instant, sleep, timeout};
 
-/// The time that the leader may take for a send, over all URLs.
-pub(super) const SEND_TIMEOUT: Duration = Duration::from_secs(25);
-/// The pause before a send is repeated.
+/// The delay before forwarding is retried.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// The number of times that a send is offered to each URL.
+/// The maximum number of times that a transaction is sent to each URL.
 const ROUND_COUNT: u32 = 3;
 /// The JSON-RPC code of a refused transaction.
 const SERVER_ERROR: i32 = -32000;
 /// Besu's JSON-RPC code for a sender that is not in the allowlist.
 const SENDER_NOT_AUTHORIZED: i32 = -32007;
-
-/// The upstream's response to one transaction.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) enum SendOutcome {
-    Accepted(B256),
-    Refused(RemoteError),
-    /// No URL has responded.
-    Unanswered,
-}
 
 #[async_trait]
 impl FollowBackend for FollowService {
@@ -94,14 +83,15 @@ impl FollowBackend for FollowService {
 }
 
 impl FollowService {
-    /// Passes transactions on as the leader. The caller waits while a take-over is in progress.
+    /// Forwards transactions to the upstream as the leader. The caller waits while a take-over is
+    /// in progress.
     pub(super) async fn send_here(&self, raw: &[Bytes], is_repeat: bool) -> Reply {
-        let _sending = self.sending.read().await;
+        let _forwarding = self.sending.read().await;
         if !self.is_following() {
             return Reply::NotFollowing;
         }
         let mut outcomes = self.check_allowlists(raw);
-        // After the timeout, the remaining transactions stay unanswered.
+        // After the timeout, the remaining transactions stay `Unanswered`.
         let _ = timeout(SEND_TIMEOUT, self.offer(raw, is_repeat, &mut outcomes)).await;
         // Another leader may have read the upstream's pool for a take-over before these
         // transactions arrived there.
@@ -112,7 +102,7 @@ impl FollowService {
         }
     }
 
-    /// Refuses the transactions that the allowlists forbid, and leaves the others unanswered.
+    /// Refuses the transactions that the allowlists forbid, and marks the others as `Unanswered`.
     fn check_allowlists(&self, raw: &[Bytes]) -> Vec<SendOutcome> {
         let allowlists = self.chain.store.settings().effective_allowlists();
         if allowlists.is_open() {
@@ -130,19 +120,20 @@ impl FollowService {
         tokio::task::block_in_place(|| raw.iter().map(check).collect())
     }
 
-    /// Offers transactions to one URL after the other, until each has a verdict. An error that says
-    /// nothing about the transaction, such as a rate limit, stands only if no URL gives a verdict.
+    /// Sends transactions to each URL in turn, until each is accepted or definitely refused. An
+    /// error that says nothing about the transaction, such as a rate limit, is the outcome only if
+    /// no URL decides.
     async fn offer(&self, raw: &[Bytes], mut is_repeat: bool, outcomes: &mut [SendOutcome]) {
-        let mut open: Vec<usize> = (0..raw.len()).collect();
-        open.retain(|index| matches!(outcomes[*index], SendOutcome::Unanswered));
-        if open.is_empty() || self.targets().is_empty() {
+        let mut undecided: Vec<usize> = (0..raw.len()).collect();
+        undecided.retain(|index| matches!(outcomes[*index], SendOutcome::Unanswered));
+        if undecided.is_empty() || self.targets().is_empty() {
             return;
         }
         for round in 0..ROUND_COUNT {
             if round > 0 {
                 sleep(round * RETRY_PAUSE).await;
             }
-            for (at, target) in self.targets() {
+            for (target_index, target) in self.targets() {
                 match self.target_state(&target).await {
                     TargetState::Current => {}
                     TargetState::Lagging if round > 0 => {}
@@ -150,9 +141,9 @@ impl FollowService {
                 }
                 let call =
                     |index: &usize| Call::new("eth_sendRawTransaction", json!([raw[*index]]));
-                let calls: Vec<_> = open.iter().map(call).collect();
+                let calls: Vec<_> = undecided.iter().map(call).collect();
                 let results = target.upstream.call_all(&calls, Retry::Brief).await;
-                for (index, result) in std::mem::take(&mut open).into_iter().zip(results) {
+                for (index, result) in std::mem::take(&mut undecided).into_iter().zip(results) {
                     let error = match target.upstream.decode(result) {
                         Ok(hash) => {
                             outcomes[index] = SendOutcome::Accepted(hash);
@@ -164,14 +155,15 @@ impl FollowService {
                         Some(error) => refusal(&target, &raw[index], error, is_repeat).await,
                         None => SendOutcome::Unanswered,
                     };
-                    let is_verdict = error.is_unsupported()
+                    let is_definite_refusal = error.is_unsupported()
                         && error.remote().is_some_and(|error| error.code != METHOD_NOT_FOUND);
-                    if !is_verdict && !matches!(outcomes[index], SendOutcome::Accepted(_)) {
-                        open.push(index);
+                    if !is_definite_refusal && !matches!(outcomes[index], SendOutcome::Accepted(_))
+                    {
+                        undecided.push(index);
                     }
                 }
-                if open.is_empty() {
-                    self.preferred.store(at, Ordering::Relaxed);
+                if undecided.is_empty() {
+                    self.preferred.store(target_index, Ordering::Relaxed);
                     return;
                 }
                 is_repeat = true;
@@ -179,13 +171,14 @@ impl FollowService {
         }
         if !is_repeat {
             let message = "no upstream has this node's chain: the transaction was not passed on";
-            for index in open {
+            for index in undecided {
                 outcomes[index] = local_refusal(SERVER_ERROR, message.to_owned());
             }
         }
     }
 
-    /// Makes a read-only call as the leader, to the first responding URL that has a result.
+    /// Sends a read-only call to each usable URL in turn as the leader, and returns the first
+    /// result.
     pub(super) async fn ask_here(&self, call: &Call) -> Option<Value> {
         for (_, target) in self.targets().into_iter().filter(|(_, target)| !target.is_down()) {
             if self.is_following()
@@ -204,8 +197,8 @@ fn local_refusal(code: i32, message: String) -> SendOutcome {
     SendOutcome::Refused(RemoteError { code, message, data: None })
 }
 
-/// Returns the outcome of a refused transaction. A repeated one may be refused only because the
-/// earlier attempt has succeeded.
+/// Returns the outcome of a transaction that the upstream has refused. A resent one counts as
+/// accepted if the upstream knows it, because the earlier attempt has then succeeded.
 async fn refusal(
     target: &Source,
     raw: &Bytes,

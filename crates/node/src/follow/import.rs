@@ -1,5 +1,5 @@
-//! Carries out an import: takes a batch of blocks, adopts the settings that govern them, validates
-//! them, and moves the head.
+//! Imports the upstream's blocks: fetches a batch of blocks, adopts the settings that govern them,
+//! validates them, and moves the head.
 
 use super::{
     fetch::{Batch, Range, Shortfall},
@@ -28,7 +28,7 @@ use std::{sync::Arc, time::Duration};
 use tokio::{task::block_in_place, time::Instant};
 use tokio_util::task::AbortOnDropHandle;
 
-/// The reason why an import has failed, other than an invalid block.
+/// The reason why an import of upstream blocks has failed, other than an invalid block.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ImportFailure {
     #[error(transparent)]
@@ -48,15 +48,15 @@ pub(super) enum ImportFailure {
 impl ImportFailure {
     /// Returns the outcome to report to the state machine.
     pub(super) fn outcome(&self) -> FollowOutcome {
-        let pause = match self {
+        let delay = match self {
             Self::Upstream(error) => error.retry_after().unwrap_or_default(),
             _ => Duration::ZERO,
         };
-        FollowOutcome::Failed { retry_after_ms: pause.min(RETRY_AFTER_MAX).as_millis() as u64 }
+        FollowOutcome::Failed { retry_after_ms: delay.min(RETRY_AFTER_MAX).as_millis() as u64 }
     }
 }
 
-/// The importer of one term.
+/// Imports the upstream's blocks during one term of leadership.
 pub(super) struct Importer<'a> {
     service: &'a FollowService,
     engine: &'a Engine,
@@ -76,15 +76,16 @@ impl<'a> Importer<'a> {
         Self { service, engine, spawner, ahead: None, block_bytes: FOLLOW_BATCH_BYTES }
     }
 
-    /// Carries out an order. The head moves only to a valid block.
+    /// Imports the blocks that the state machine has ordered. The head moves only to a valid block.
     pub(super) async fn import(
         &mut self,
         order: ImportOrder,
     ) -> Result<FollowOutcome, ImportFailure> {
         let service = self.service;
         let source = &service.sources.blocks[order.source];
-        let Batch { mut blocks, spec, shortfall, tags, settings, .. } =
-            self.take_batch(source, order).await?;
+        let Batch {
+            mut blocks, spec, shortfall: stop_reason, tags: finality_tags, settings, ..
+        } = self.take_batch(source, order).await?;
         if blocks.first().is_some_and(|first| first.block.header.parent_hash != order.parent.hash) {
             return Ok(FollowOutcome::Unlinked);
         }
@@ -100,17 +101,18 @@ impl<'a> Importer<'a> {
             validated.map_err(|error| ImportFailure::Local(error.to_string()))?;
         let tip = branch.payloads.last().map(|tip| (tip.header.number, tip.header.hash()));
         let is_new = |hash: &B256| matches!(service.chain.store.number_of(hash), Ok(None));
-        let moves = tip.is_some_and(|(number, hash)| number >= order.required && is_new(&hash));
-        if moves {
+        let moves_head =
+            tip.is_some_and(|(number, hash)| number >= order.required && is_new(&hash));
+        if moves_head {
             let block = BlockNumHash { number: order.parent.number + 1, hash: blocks[0].hash };
-            match self.move_head(branch, tags).await {
+            match self.move_head(branch, finality_tags).await {
                 Err(failure @ ImportFailure::TooDeep(_)) => {
                     return Ok(FollowOutcome::Invalid { block, rule: failure.to_string() });
                 }
                 moved => moved?,
             }
         }
-        match invalid.or(shortfall) {
+        match invalid.or(stop_reason) {
             Some(Shortfall::Invalid(block, rule)) => {
                 Ok(FollowOutcome::Invalid { block, rule: with_cause(source, rule).await })
             }
@@ -120,7 +122,7 @@ impl<'a> Importer<'a> {
                 // The next order imports the block.
                 Ok(FollowOutcome::Failed { retry_after_ms: 0 })
             }
-            _ if moves => Ok(FollowOutcome::Imported),
+            _ if moves_head => Ok(FollowOutcome::Imported),
             Some(Shortfall::Unavailable(error)) => Err(match error {
                 ForkError::Missing { .. } => ImportFailure::NoBlock(error),
                 _ if error.remote().is_some() && !error.is_rate_limit() => {
@@ -133,21 +135,24 @@ impl<'a> Importer<'a> {
     }
 
     /// Writes the upstream's safe and finalized blocks to the log, if they have changed.
-    pub(super) async fn update_finality(&self, tags: FinalityTags) -> Result<(), ImportFailure> {
+    pub(super) async fn update_finality(
+        &self,
+        finality_tags: FinalityTags,
+    ) -> Result<(), ImportFailure> {
         let head = self.service.chain.store.head();
         let branch = Branch { ancestor: (head.number, head.hash()), payloads: Vec::new() };
-        self.move_head(branch, tags).await
+        self.move_head(branch, finality_tags).await
     }
 
-    /// Returns the order's blocks, and begins to fetch the next ones if the source has more.
+    /// Returns the order's blocks, and starts to fetch the next ones if the source has more.
     async fn take_batch(
         &mut self,
         source: &Arc<Source>,
-        ImportOrder { source: index, parent, required, last }: ImportOrder,
+        ImportOrder { source: index, parent, required: last_required, last }: ImportOrder,
     ) -> Result<Batch, ImportFailure> {
         let fetching = match self.ahead.take().filter(|(key, _)| *key == (index, parent)) {
             Some((_, fetching)) => fetching,
-            None => self.fetch(source, parent.number + 1, required, last),
+            None => self.fetch(source, parent.number + 1, last_required, last),
         };
         let batch = fetching.await.map_err(|error| ImportFailure::Local(error.to_string()))?;
         let Some(tip) = batch.blocks.last() else {
@@ -166,17 +171,17 @@ impl<'a> Importer<'a> {
         Ok(batch)
     }
 
-    /// Fetches in a task of its own, which continues while this one executes blocks.
+    /// Fetches a batch in a separate task, which continues while this one executes blocks.
     fn fetch(
         &self,
         source: &Arc<Source>,
         first: u64,
-        required: u64,
+        last_required: u64,
         last: u64,
     ) -> AbortOnDropHandle<Batch> {
         let source = source.clone();
         let spec = self.service.chain.store.settings().spec().clone();
-        let range = Range { first, required, last, block_bytes: self.block_bytes };
+        let range = Range { first, required: last_required, last, block_bytes: self.block_bytes };
         let fetching = async move { source.fetch(&spec, range).await };
         AbortOnDropHandle::new(self.spawner.tasks.spawn(fetching))
     }
@@ -192,19 +197,23 @@ impl<'a> Importer<'a> {
             if let Some(obstacle) = self.engine.extend(&mut branch, fetched)? {
                 let block =
                     BlockNumHash { number: fetched.block.header.number, hash: fetched.hash };
-                let shortfall = match obstacle {
+                let stop_reason = match obstacle {
                     Obstacle::Invalid(rule) => Shortfall::Invalid(block, rule.to_string()),
                     Obstacle::OtherVariant(variant) => {
                         Shortfall::OtherVariant(block.number, variant)
                     }
                 };
-                return Ok((branch, Some(shortfall)));
+                return Ok((branch, Some(stop_reason)));
             }
         }
         Ok((branch, None))
     }
 
-    async fn move_head(&self, branch: Branch, tags: FinalityTags) -> Result<(), ImportFailure> {
+    async fn move_head(
+        &self,
+        branch: Branch,
+        finality_tags: FinalityTags,
+    ) -> Result<(), ImportFailure> {
         let store = &self.service.chain.store;
         let hash_at = |number: u64| match number.checked_sub(branch.ancestor.0 + 1) {
             Some(index) => Some(branch.payloads.get(index as usize)?.header.hash()),
@@ -212,15 +221,23 @@ impl<'a> Importer<'a> {
         };
         let known = *self.service.chain.finality.borrow();
         let locate = |hash| Some(BlockNumHash { number: store.number_of(&hash).ok()??, hash });
-        let tip = (branch.ancestor.0 + branch.payloads.len() as u64, !branch.payloads.is_empty());
-        let number = self.service.chain.finalized();
-        if branch.ancestor.0 < number {
+        let tip = branch.ancestor.0 + branch.payloads.len() as u64;
+        let is_tip_newer = !branch.payloads.is_empty();
+        let finalized_number = self.service.chain.finalized();
+        if branch.ancestor.0 < finalized_number {
             return Err(ImportFailure::Local(format!(
-                "cannot unwind block {number} because it is final"
+                "cannot unwind block {finalized_number} because it is final"
             )));
         }
-        let finalized = hash_at(number).map(|hash| BlockNumHash { number, hash });
-        let finality = next_finality(tags, tip, [locate(known.safe), finalized], hash_at);
+        let finalized =
+            hash_at(finalized_number).map(|hash| BlockNumHash { number: finalized_number, hash });
+        let finality = next_finality(
+            finality_tags,
+            tip,
+            is_tip_newer,
+            [locate(known.safe), finalized],
+            hash_at,
+        );
         if !self.service.leads() {
             return Err(ImportFailure::Local("this member no longer leads".to_owned()));
         }
@@ -237,9 +254,9 @@ impl FollowService {
     /// Replaces the settings with those of a BlockRaFT upstream. The rules of development chains
     /// stay those of the local genesis.
     pub(super) async fn adopt(&self, json: Value) -> Result<(), WriteError> {
-        let theirs: SettingsRecord =
+        let remote: SettingsRecord =
             serde_json::from_value(json).map_err(WriteError::UnknownSettings)?;
-        let taken_over_at = theirs.first_take_over();
+        let taken_over_at = remote.first_take_over();
         // There is no `..`, so that a new part of the settings must be classified here.
         let SettingsRecord {
             genesis,
@@ -251,11 +268,11 @@ impl FollowService {
             foreign: _,
             allowlists: _,
             leaderships: _,
-        } = theirs;
+        } = remote;
         let settings = self.chain.store.settings();
         let record = settings.record();
         let genesis =
-            genesis.zip(record.genesis.clone()).map(|(theirs, own)| own.adopting(&theirs));
+            genesis.zip(record.genesis.clone()).map(|(remote, local)| local.adopting(&remote));
         if record.changes == changes
             && record.adopted_take_over == taken_over_at
             && (genesis.is_none() || record.genesis == genesis)
@@ -266,8 +283,8 @@ impl FollowService {
         self.record(change).await
     }
 
-    /// Writes the transitions of this member's genesis file that the log lacks and the chain has
-    /// not reached.
+    /// Writes to the log the `config.transitions` of this member's genesis file that the log lacks
+    /// and the chain has not reached.
     pub(super) async fn add_transitions(&self) -> Result<(), WriteError> {
         let settings = self.chain.store.settings();
         let head = self.chain.store.head();
@@ -286,7 +303,8 @@ impl FollowService {
     }
 }
 
-/// Adds the likely cause to the rule that a block of a development chain breaks.
+/// Appends the likely cause to the description of a violated rule, if the upstream is a development
+/// chain.
 async fn with_cause(source: &Source, rule: String) -> String {
     for method in ["anvil_nodeInfo", "hardhat_metadata"] {
         if source.upstream.request::<Value>(method, json!([])).await.is_ok_and(|it| it.is_object())

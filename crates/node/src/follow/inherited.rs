@@ -1,12 +1,14 @@
-//! Decides at a start whether the imported copy of a chain that was taken over is a replica, or
-//! continues the chain.
+//! Decides at start-up what a node does with an imported chain that another cluster has taken over:
+//! it either follows that cluster, or continues the chain itself.
 
 use crate::{ServicesConfig, error::NodeError};
 use blockraft_primitives::{AppliedStep, BlockSource, SettingsRecord};
 use blockraft_storage::Store;
 use std::sync::Arc;
 
-/// Makes a directory with an inherited take-over follow if the node has `--follow`.
+/// Resolves a take-over that the directory has inherited from an imported chain file. With
+/// `--follow` the node follows the upstream; without it, the node claims the take-over and builds
+/// blocks.
 ///
 /// # Errors
 /// [`NodeError::InheritedTakeOver`] if it cannot follow, because a log or other members may rely on

@@ -1,12 +1,13 @@
-//! The settings that a take-over keeps and those that it does not, for a running cluster and for a
-//! stopped directory.
+//! The old chain's settings that a take-over retains and those that it drops, for a running cluster
+//! and for a stopped directory.
 
 use blockraft_primitives::SettingsChange;
 use blockraft_replica::Origin;
 use blockraft_storage::Store;
 
-/// Returns the change that continues the head's gas limit and block periods, where own blocks would
-/// otherwise return to those of block 0. A value that the operator has chosen stays.
+/// Returns the settings change that retains the head's gas limit and block periods after a
+/// take-over, where the cluster's blocks would otherwise return to those of block 0. A value that
+/// the operator has chosen is not overridden.
 pub(crate) fn kept_settings(store: &Store) -> Option<SettingsChange> {
     let settings = store.settings();
     let head = store.head();
@@ -18,9 +19,9 @@ pub(crate) fn kept_settings(store: &Store) -> Option<SettingsChange> {
     let next = head.number + 1;
     let set = settings.set_at(next);
     let options = settings.at(next);
-    let mut kept = SettingsChange::default();
+    let mut retained = SettingsChange::default();
     if set.gas_limit.is_none() && store.genesis().options.gas_limit.is_none() {
-        kept.gas_limit = Some(head.gas_limit).filter(|limit| Some(*limit) != options.gas_limit);
+        retained.gas_limit = Some(head.gas_limit).filter(|limit| Some(*limit) != options.gas_limit);
     }
     if let Some(signers) = signers {
         let first = signers.at(0);
@@ -31,43 +32,44 @@ pub(crate) fn kept_settings(store: &Store) -> Option<SettingsChange> {
                 *last != option && set.is_none() && first.is_none_or(|first| first == option)
             })
         };
-        kept.block_time_ms = period(
+        retained.block_time_ms = period(
             set.block_time_ms,
             options.block_time_ms,
             first.block_time_ms,
             last.block_time_ms,
         );
-        kept.empty_block_time_ms = period(
+        retained.empty_block_time_ms = period(
             set.empty_block_time_ms,
             options.empty_block_time_ms,
             first.empty_block_time_ms,
             last.empty_block_time_ms,
         );
     }
-    (kept != SettingsChange::default()).then_some(SettingsChange { from_block: Some(next), ..kept })
+    (retained != SettingsChange::default())
+        .then_some(SettingsChange { from_block: Some(next), ..retained })
 }
 
-/// Describes the old chain's settings that a take-over at the head does not carry.
+/// Describes the old chain's settings that a take-over at the head does not retain.
 pub fn settings_not_kept(store: &Store) -> Vec<String> {
     let settings = store.settings();
     let head = store.head();
-    let mut lost = vec![
+    let mut dropped = vec![
         "the old nodes' allowlists, if they had any; this cluster's own apply (`blockraft settings show`)".to_owned(),
     ];
     if let Some(signers) = settings.spec().signers().filter(|signers| signers.of(&head).is_some()) {
         let rules = signers.at_time(head.number, head.timestamp);
         let recipient = settings.at(head.number + 1).fee_recipient;
         if rules.beneficiary != Some(recipient) {
-            lost.push(format!(
+            dropped.push(format!(
                 "the recipient of priority fees, which is now {recipient} (`--fee-recipient`)"
             ));
         }
         if rules.reward > 0 {
-            lost.push(format!("the block reward of {} wei", rules.reward));
+            dropped.push(format!("the block reward of {} wei", rules.reward));
         }
         if signers.changes_after(&head) {
-            lost.push("the transitions of the genesis file that have not begun".to_owned());
+            dropped.push("the transitions of the genesis file that have not begun".to_owned());
         }
     }
-    lost
+    dropped
 }

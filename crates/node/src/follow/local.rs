@@ -1,4 +1,5 @@
-//! The local chain as the decisions of following see it.
+//! Implements [`LocalChain`], through which the state machine for following reads this member's
+//! chain.
 
 use crate::chain::Chain;
 use alloy_consensus::Header;
@@ -8,8 +9,8 @@ use blockraft_primitives::{ChainSpec, SignerEngine};
 use blockraft_replica::{LocalChain, Origin, final_height};
 
 /// Returns whether a block is final at once, as those of a BlockRaFT cluster, of IBFT and of QBFT
-/// are. A payload that a cluster has built for a consensus client is not: it has the mark, but no
-/// [`Origin`].
+/// are. A payload that a cluster has built for a consensus client is not: its extra data marks it
+/// as BlockRaFT's, but holds no [`Origin`].
 pub(super) fn has_instant_finality(spec: &ChainSpec, header: &Header) -> bool {
     spec.foreign_engine(header).map_or_else(|| Origin::of(header).is_some(), SignerEngine::is_final)
 }

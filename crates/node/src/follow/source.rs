@@ -25,15 +25,15 @@ use tokio::{
 
 /// The time that a starting node waits for the upstream's identity.
 const START_TIMEOUT: Duration = Duration::from_secs(2);
-/// The pause before a source that has failed is polled again.
+/// The delay before a source that has failed is polled again.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
-/// The longest pause that a source may ask for.
+/// The longest retry delay that a source may request.
 pub(super) const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
 /// The number of consecutive failed polls after which a source counts as not responding.
 const FAILURE_COUNT_MAX: u32 = 3;
 /// The interval between requests for the safe and finalized blocks.
 const TAG_INTERVAL: Duration = Duration::from_secs(1);
-/// The interval between requests for the next fork, and between attempts to subscribe.
+/// The interval between requests for the next hardfork, and between attempts to subscribe.
 const CONFIG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The fields of the upstream's header that identify a block.
@@ -70,7 +70,7 @@ impl RemoteHeader {
     }
 }
 
-/// The latest observations of a source.
+/// The last observed head and health of one upstream URL.
 #[derive(Clone, Debug, Default)]
 pub(super) struct SourceView {
     /// The head, or the error of a source that does not respond; `None` before the first poll has
@@ -81,11 +81,11 @@ pub(super) struct SourceView {
     pub(super) is_other_chain: bool,
     /// Whether the source's branch was rejected, so that it gets no transactions.
     pub(super) has_fault: bool,
-    /// The last time at which a request before a send found the source usable.
+    /// The last time at which a check before forwarding found the source usable.
     pub(super) confirmed_at: Option<Instant>,
 }
 
-/// One URL of the upstream.
+/// One URL of the followed chain, with its client and its last observed status.
 pub(super) struct Source {
     pub(super) upstream: Upstream,
     pub(super) view: Mutex<SourceView>,
@@ -95,7 +95,7 @@ pub(super) struct Source {
     store: Store,
 }
 
-/// Tells the operator that `--follow` can be removed, because the chain was taken over after block
+/// Warns the operator that `--follow` can be removed, because the chain was taken over after block
 /// `number`.
 pub(super) fn warn_of_unused_flag(number: u64) {
     tracing::warn!(
@@ -103,7 +103,7 @@ pub(super) fn warn_of_unused_flag(number: u64) {
     );
 }
 
-/// All URLs of this member.
+/// All upstream URLs that this member is configured with.
 pub(crate) struct Sources {
     /// The URLs of `--follow`.
     pub(super) blocks: Vec<Arc<Source>>,
@@ -111,7 +111,7 @@ pub(crate) struct Sources {
     pub(super) forwarder: Option<Arc<Source>>,
     /// The transitions that this member's genesis file adds to the stored one.
     pub(super) transitions: Vec<Transition>,
-    /// Signals a change of a source's head or tags.
+    /// Signals a change of a source's head, safe block or finalized block.
     pub(super) changed: Arc<Notify>,
 }
 
@@ -156,7 +156,7 @@ impl Sources {
         }
     }
 
-    /// Returns whether this member has a URL to take blocks from.
+    /// Returns whether this member has a URL to fetch blocks from.
     pub(crate) fn has_url(&self) -> bool {
         !self.blocks.is_empty()
     }
@@ -178,7 +178,7 @@ impl Source {
         }
     }
 
-    /// Returns the scheme, host and port.
+    /// Returns the URL's scheme, host and port.
     pub(super) fn host(&self) -> String {
         self.upstream.host()
     }
@@ -188,15 +188,15 @@ impl Source {
         matches!(self.view.lock().head, Some(Err(_)))
     }
 
-    /// Returns the header of a block that the source must have.
+    /// Fetches a block's header. It is an error if the source lacks the block.
     pub(super) async fn header(&self, tag: BlockNumberOrTag) -> Result<RemoteHeader, ForkError> {
         let header: Option<RemoteHeader> =
             self.upstream.request("eth_getBlockByNumber", json!([tag, false])).await?;
         header.ok_or_else(|| ForkError::Missing { host: self.host(), what: format!("block {tag}") })
     }
 
-    /// Compares the chain id and the first local block. A source that has dropped that block
-    /// passes, because every later block must build on the local head.
+    /// Verifies that the source has the local chain id and the first local block. A source that has
+    /// dropped that block passes, because every later block must build on the local head.
     async fn check_chain(&self) -> Result<(), ForkError> {
         let expected = self.store.settings().spec().chain_id;
         let got = self.upstream.request::<U64>("eth_chainId", json!([])).await?.to();
@@ -216,7 +216,7 @@ impl Source {
         }
     }
 
-    /// Keeps the view current until the future is dropped.
+    /// Keeps the source's status current until the future is dropped.
     pub(super) async fn watch(self: Arc<Self>, changed: Arc<Notify>) {
         tokio::join!(self.watch_head(&changed), self.watch_tags(&changed), self.watch_forks());
     }
@@ -233,8 +233,9 @@ impl Source {
                         "the upstream is not available: {text}; retrying. Check --follow if this persists"
                     );
                 }
-                let mut view = self.view.lock();
-                (view.head, view.is_other_chain) = (Some(Err(text)), error.is_other_chain());
+                let mut status = self.view.lock();
+                status.head = Some(Err(text));
+                status.is_other_chain = error.is_other_chain();
             }
             changed.notify_one();
             sleep(error.retry_after().unwrap_or(RETRY_PAUSE).min(RETRY_AFTER_MAX)).await;
@@ -275,17 +276,17 @@ impl Source {
                 is_announced = !was_polled;
                 changed.notify_one();
             }
-            let pause_ms = timer.interval_ms(now(), heads.is_some() && is_announced);
-            let next = timeout(Duration::from_millis(pause_ms), next_head(&mut heads));
+            let interval_ms = timer.interval_ms(now(), heads.is_some() && is_announced);
+            let next = timeout(Duration::from_millis(interval_ms), next_head(&mut heads));
             announced = next.await.ok().flatten();
         }
     }
 
     /// Stores a head, and returns whether it is new.
     fn record_head(&self, head: RemoteHeader) -> bool {
-        let mut view = self.view.lock();
-        view.is_other_chain = false;
-        match view.head.replace(Ok(head.clone())) {
+        let mut status = self.view.lock();
+        status.is_other_chain = false;
+        match status.head.replace(Ok(head.clone())) {
             Some(Ok(before)) => before != head,
             Some(Err(_)) | None => {
                 tracing::info!(host = self.host(), head = %head.number, "connected to the upstream");
@@ -294,7 +295,7 @@ impl Source {
         }
     }
 
-    /// Returns the head of a source that responds.
+    /// Returns the last observed head, or `None` if the source is down or was not polled yet.
     pub(super) fn last_head(&self) -> Option<RemoteHeader> {
         self.view.lock().head.clone()?.ok()
     }
@@ -322,8 +323,8 @@ impl Source {
         }
     }
 
-    /// Warns once for each fork that `eth_config` announces and that is not scheduled here. A
-    /// BlockRaFT chain's forks are adopted.
+    /// Warns once for each hardfork that `eth_config` announces and that is not scheduled here. A
+    /// BlockRaFT upstream needs no warning, because its hardforks are adopted.
     async fn watch_forks(&self) {
         let mut reported = None;
         loop {

@@ -1,5 +1,5 @@
-//! Gathers the evidence that the old chain has stopped, which a take-over needs unless the operator
-//! names the last block.
+//! Verifies that the old chain has stopped producing blocks, which a take-over requires unless the
+//! operator names the last block.
 
 use super::{error::TakeOverFailure, service::FollowService};
 use crate::clock;
@@ -21,9 +21,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The number of recent blocks that show the chain's pauses.
 const SAMPLE_BLOCK_COUNT: u64 = 64;
 
-/// The checks of one take-over.
+/// The inputs and warnings of the safety checks that precede one take-over.
 pub(super) struct Checks {
-    /// The hash of `--at`.
+    /// The head hash that the operator has named with `--at`.
     pub(super) at: Option<B256>,
     /// The local head when the take-over began to rely on it.
     pub(super) head: BlockNumHash,
@@ -37,13 +37,14 @@ impl Checks {
         }
     }
 
-    /// Records a gap in the checks, which the operator must accept with `--at`.
-    pub(super) fn require_at(&mut self, gap: String) -> Result<(), TakeOverFailure> {
+    /// Handles an inconclusive check: records a warning if the operator has passed `--at`, and
+    /// fails otherwise.
+    pub(super) fn require_at(&mut self, reason: String) -> Result<(), TakeOverFailure> {
         if self.at.is_none() {
             let BlockNumHash { number, hash } = self.head;
-            return Err(TakeOverFailure::Unconfirmed { gap, number, hash });
+            return Err(TakeOverFailure::Unconfirmed { gap: reason, number, hash });
         }
-        self.warn(gap);
+        self.warn(reason);
         Ok(())
     }
 }
@@ -62,31 +63,31 @@ impl FollowService {
             self.check_heads(checks).await?;
         }
         let BlockNumHash { number, hash } = checks.head;
-        if let Some(at) = checks.at.filter(|at| *at != hash) {
-            return Err(TakeOverFailure::OtherHead { number, hash, at });
+        if let Some(expected_hash) = checks.at.filter(|expected_hash| *expected_hash != hash) {
+            return Err(TakeOverFailure::OtherHead { number, hash, at: expected_hash });
         }
-        let needed = standstill_ms(self.configured_pauses(), &self.recent_blocks())
+        let required = standstill_ms(self.configured_pauses(), &self.recent_blocks())
             .map(Duration::from_millis);
-        let still = match needed.filter(|needed| *needed <= STILL_TIME_MAX) {
-            Some(needed) if checks.at.is_some() => needed.min(NAMED_STILL_TIME_MAX),
-            Some(needed) => needed,
+        let standstill = match required.filter(|required| *required <= STILL_TIME_MAX) {
+            Some(required) if checks.at.is_some() => required.min(NAMED_STILL_TIME_MAX),
+            Some(required) => required,
             None => STILL_TIME_MIN,
         };
         tracing::info!(
             number,
-            seconds = still.as_secs(),
+            seconds = standstill.as_secs(),
             "checking that the old chain has stopped producing blocks before taking it over"
         );
-        let until = Instant::now() + still;
-        while Instant::now() < until {
+        let deadline = Instant::now() + standstill;
+        while Instant::now() < deadline {
             sleep(CHECK_INTERVAL).await;
             self.check_heads(checks).await?;
         }
-        match needed {
-            Some(needed) if needed <= still => Ok(()),
-            Some(needed) => checks.require_at(format!(
+        match required {
+            Some(required) if required <= standstill => Ok(()),
+            Some(required) => checks.require_at(format!(
                 "the old chain has long pauses, so only {} s without a block would show that it has stopped",
-                needed.as_secs()
+                required.as_secs()
             )),
             None => checks.require_at(
                 "the old chain makes no regular empty blocks, so its head does not show that it has stopped".to_owned(),
@@ -102,27 +103,32 @@ impl FollowService {
             return checks
                 .require_at("no upstream answers, so it may have later blocks".to_owned());
         }
-        let own = checks.head;
-        let mut gaps = Vec::new();
+        let local_head = checks.head;
+        let mut inconclusive = Vec::new();
         for (source, head) in sources.into_iter().zip(heads) {
             let host = source.host();
             match head.map(|head| head.id()) {
-                Ok(head) if head == own => {}
+                Ok(head) if head == local_head => {}
                 Ok(head)
-                    if head.number < own.number
+                    if head.number < local_head.number
                         && BlockRelation::of(head, &*self.chain) != BlockRelation::OffChain =>
                 {
-                    gaps.push(format!(
+                    inconclusive.push(format!(
                         "{host} is behind, so it does not show that the old chain has stopped"
                     ));
                 }
                 Ok(BlockNumHash { number, hash }) => {
-                    return Err(TakeOverFailure::UpstreamDiffers { host, number, hash, own });
+                    return Err(TakeOverFailure::UpstreamDiffers {
+                        host,
+                        number,
+                        hash,
+                        own: local_head,
+                    });
                 }
-                Err(_) => gaps.push(format!("the head of {host} was not checked")),
+                Err(_) => inconclusive.push(format!("the head of {host} was not checked")),
             }
         }
-        gaps.into_iter().try_for_each(|gap| checks.require_at(gap))
+        inconclusive.into_iter().try_for_each(|reason| checks.require_at(reason))
     }
 
     /// Returns the timestamp of each recent block, and whether the block is empty.
@@ -143,7 +149,8 @@ impl FollowService {
         let genesis = store.genesis();
         let next = head.number + 1;
         if let Some(signers) = settings.spec().signers().filter(|it| it.of(&head).is_some()) {
-            // Clients differ in when a transition begins, so the slowest reading counts.
+            // Clients differ in when a transition begins, so the interpretation with the longest
+            // period counts.
             let by_time =
                 [head.timestamp, clock::unix_seconds()].map(|at| signers.at_time(next, at));
             for rules in by_time.iter().chain([signers.at(next)]) {

@@ -1,11 +1,12 @@
-//! Ends following: checks that the old chain has stopped, copies its pool, and writes the entry
-//! that names its last block.
+//! Takes over a followed chain: checks that the old chain has stopped, copies its pool, and writes
+//! the entry that names its last block.
 
 use super::{
     decode,
     error::TakeOverFailure,
     kept::{kept_settings, settings_not_kept},
-    service::{FollowService, READ_TIMEOUT, Reply, Request},
+    messages::{READ_TIMEOUT, Reply, Request, TakeOverReport},
+    service::FollowService,
     source::Source,
     standstill::Checks,
 };
@@ -19,27 +20,10 @@ use blockraft_primitives::{
 use blockraft_replica::{LocalChain, Origin, admission_rules};
 use blockraft_txpool::{PoolError, SubmissionRules};
 use futures::future::join_all;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::Instant;
-
-/// The result of a take-over.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct TakeOverReport {
-    /// The height of the last foreign block.
-    pub number: u64,
-    /// The hash of the last foreign block.
-    pub hash: B256,
-    /// The number of transactions that were copied from the upstream's pool.
-    pub copied_transactions: usize,
-    /// Checks that could not be made, and transactions that could not be copied.
-    pub warnings: Vec<String>,
-    /// The old chain's settings that do not apply to the cluster's blocks.
-    #[serde(default)]
-    pub not_carried: Vec<String>,
-}
 
 /// The result of `txpool_content`: transactions by sender and nonce.
 #[derive(Deserialize)]
@@ -50,13 +34,13 @@ struct PoolContent {
 }
 
 impl FollowService {
-    /// Has the leader end following.
+    /// Has the leader stop following the upstream and take its chain over.
     pub(crate) async fn take_over(
         &self,
-        at: Option<B256>,
+        expected_hash: Option<B256>,
     ) -> Result<TakeOverReport, TakeOverFailure> {
         let deadline = Instant::now() + Duration::from_millis(LEADER_WAIT_MS);
-        match self.at_leader(&Request::TakeOver(at), deadline).await {
+        match self.at_leader(&Request::TakeOver(expected_hash), deadline).await {
             Ok(Reply::TakenOver(result)) => {
                 // The operator's next command should see the change here. It is committed even if
                 // this wait fails.
@@ -68,12 +52,12 @@ impl FollowService {
         }
     }
 
-    pub(super) async fn take_over_here(&self, at: Option<B256>) -> Reply {
+    pub(super) async fn take_over_here(&self, expected_hash: Option<B256>) -> Reply {
         if self.peers.raft.barrier().await.is_err() {
             return Reply::NotLeader;
         }
         let result = match self.chain.store.settings().record().source {
-            BlockSource::Following => self.end_following(at).await,
+            BlockSource::Following => self.end_following(expected_hash).await,
             BlockSource::TakenOver(ForeignBlock { number, hash }) => {
                 Err(TakeOverFailure::AlreadyTakenOver { number, hash })
             }
@@ -82,24 +66,29 @@ impl FollowService {
         Reply::TakenOver(result.map_err(|error| error.to_string()))
     }
 
-    async fn end_following(&self, at: Option<B256>) -> Result<TakeOverReport, TakeOverFailure> {
-        let mut checks = Checks { at, head: self.chain.head(), warnings: Vec::new() };
+    async fn end_following(
+        &self,
+        expected_hash: Option<B256>,
+    ) -> Result<TakeOverReport, TakeOverFailure> {
+        let mut checks =
+            Checks { at: expected_hash, head: self.chain.head(), warnings: Vec::new() };
         self.adopt_last_settings(&mut checks).await;
-        // Sends continue during this wait, which may be longer than a client waits.
+        // Forwarding continues during this wait, which may be longer than a client waits.
         self.wait_for_standstill(&mut checks).await?;
         let BlockNumHash { number, hash } = checks.head;
         // The lock is held until the entry's outcome is known.
-        let _sending = self.sending.write().await;
+        let _forwarding = self.sending.write().await;
         let pooled = self.read_pools(&mut checks).await?;
         // A transaction that has left the pool before it was read is in a block, which this check
         // finds.
         self.check_heads(&mut checks).await?;
         let copied_transactions = self.admit(pooled, &mut checks).await?;
         let not_carried = settings_not_kept(&self.chain.store);
-        // The kept settings come first, so that no own block is built without them.
-        let kept = kept_settings(&self.chain.store).map(SettingsContent::Change);
-        let end = SettingsContent::Source(SourceChange::TakeOver(ForeignBlock { number, hash }));
-        for content in kept.into_iter().chain([end]) {
+        // The retained settings come first, so that the cluster builds no block without them.
+        let retained = kept_settings(&self.chain.store).map(SettingsContent::Change);
+        let take_over_entry =
+            SettingsContent::Source(SourceChange::TakeOver(ForeignBlock { number, hash }));
+        for content in retained.into_iter().chain([take_over_entry]) {
             let written = self.settings.write(content).await;
             written.map_err(TakeOverFailure::Write)?;
         }
@@ -138,9 +127,9 @@ impl FollowService {
         let sources: Vec<_> = self.sources.all().collect();
         let contents = join_all(sources.iter().map(|source| read_pool(source))).await;
         if contents.iter().all(Option::is_none) {
-            let gap =
+            let reason =
                 "no upstream serves txpool_content, so its pending transactions are not copied";
-            checks.require_at(gap.to_owned())?;
+            checks.require_at(reason.to_owned())?;
             return Ok(Vec::new());
         }
         let mut pooled = Vec::new();
@@ -150,7 +139,7 @@ impl FollowService {
             match content {
                 Some(transactions) => pooled.extend(transactions),
                 None if forwarder.is_some_and(|it| !Arc::ptr_eq(it, source)) => checks.warn(unread),
-                // This URL takes transactions, so acknowledged ones may be in its pool alone.
+                // This URL takes transactions, so acknowledged ones may be only in its pool.
                 None => checks.require_at(unread)?,
             }
         }
@@ -168,10 +157,10 @@ impl FollowService {
         for batch in batches(transactions) {
             let hashes: Vec<B256> = batch.iter().map(|tx| *tx.tx_hash()).collect();
             let failed = || TakeOverFailure::PoolNotCopied;
-            let verdicts = self.producer.submit(batch).await.ok_or_else(failed)?;
-            let verdicts = verdicts.await.map_err(|_| failed())?.map_err(|_| failed())?;
-            for (hash, verdict) in hashes.into_iter().zip(verdicts) {
-                match verdict {
+            let results = self.producer.submit(batch).await.ok_or_else(failed)?;
+            let results = results.await.map_err(|_| failed())?.map_err(|_| failed())?;
+            for (hash, result) in hashes.into_iter().zip(results) {
+                match result {
                     Ok(()) | Err(PoolError::AlreadyKnown) => copied += 1,
                     // The old chain could not have included it either.
                     Err(PoolError::NonceTooLow { .. }) => {}

@@ -1,7 +1,9 @@
-//! Chooses the URLs that take transactions: only those that have the chain which this node shows.
+//! Chooses the upstream URLs that transactions are forwarded to: only those that have the same
+//! chain as this node.
 
 use super::{
-    service::{FollowService, READ_TIMEOUT},
+    messages::READ_TIMEOUT,
+    service::FollowService,
     source::{RemoteHeader, Source},
 };
 use alloy_eips::BlockNumberOrTag;
@@ -12,14 +14,15 @@ use std::{
 };
 use tokio::time::{Instant, timeout};
 
-/// The time for which a URL that has shown the local head is not asked again.
+/// The time for which a URL that has shown the local head is not queried again.
 const CONFIRMATION_LIFETIME: Duration = Duration::from_secs(1);
 /// The number of blocks that a URL may lack without counting as stuck.
 const LAG_BLOCK_COUNT_MAX: u64 = 2;
 /// The lag, in seconds of block time, that a URL may have with any number of blocks.
 const LAG_SECONDS_MAX: u64 = 2;
 
-/// A URL's chain in relation to the local one.
+/// How an upstream URL's chain compares with the local one, which decides whether it gets
+/// transactions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TargetState {
     /// The URL has the local head, or does not say which blocks it has.
@@ -47,25 +50,28 @@ impl FollowService {
     /// Compares a URL's chain with the local one. It makes requests only if the last polled head
     /// does not decide that.
     pub(super) async fn target_state(&self, target: &Source) -> TargetState {
-        let (view, own) = (target.view.lock().clone(), self.chain.head());
-        if view.is_other_chain || view.has_fault {
+        let (status, local_head) = (target.view.lock().clone(), self.chain.head());
+        if status.is_other_chain || status.has_fault {
             return TargetState::Unusable;
         }
-        let polled = view.head.and_then(Result::ok);
-        let is_confirmed = view.confirmed_at.is_some_and(|at| at.elapsed() < CONFIRMATION_LIFETIME);
-        let lower = polled.filter(|head| head.id().number <= own.number);
-        if lower.as_ref().map_or(is_confirmed, |head| head.id() == own) {
+        let polled = status.head.and_then(Result::ok);
+        let is_confirmed =
+            status.confirmed_at.is_some_and(|at| at.elapsed() < CONFIRMATION_LIFETIME);
+        let lower = polled.filter(|head| head.id().number <= local_head.number);
+        if lower.as_ref().map_or(is_confirmed, |head| head.id() == local_head) {
             return TargetState::Current;
         }
         let request = async {
             match target.header(BlockNumberOrTag::Latest).await? {
-                head if head.id().number > own.number => target.header(own.number.into()).await,
+                head if head.id().number > local_head.number => {
+                    target.header(local_head.number.into()).await
+                }
                 head => Ok(head),
             }
         };
         let block = timeout(READ_TIMEOUT, request).await.ok().and_then(Result::ok).or(lower);
         let state = match block {
-            Some(block) if block.id() != own => self.state_at(&block),
+            Some(block) if block.id() != local_head => self.state_at(&block),
             _ => TargetState::Current,
         };
         target.view.lock().confirmed_at = (state == TargetState::Current).then(Instant::now);

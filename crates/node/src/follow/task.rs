@@ -14,7 +14,7 @@ use std::{sync::Arc, time::Duration};
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-/// The longest time between two steps of the state machine, which bounds the error of its pauses.
+/// The longest time between two steps of the state machine, which bounds how late its timers fire.
 const STEP_INTERVAL: Duration = Duration::from_millis(50);
 /// The interval at which a member that does not lead checks for an invalid block.
 const IDLE_INTERVAL: Duration = Duration::from_millis(250);
@@ -24,12 +24,12 @@ const MODE_INTERVAL: Duration = Duration::from_secs(1);
 /// The time that a new leader waits for a URL to respond before it replaces the last leader's
 /// status.
 const FIRST_STATUS_WAIT: Duration = Duration::from_secs(2);
-/// The pause before a leader proposes new transitions again.
+/// The delay before a leader proposes new transitions again.
 const TRANSITIONS_RETRY_PAUSE: Duration = Duration::from_secs(5);
 /// The number of consecutive failures of a source after which they are reported.
 const REPORTED_FAILURE_COUNT: u32 = 5;
 
-/// The task's inputs.
+/// The task that imports the upstream's blocks while this member leads.
 pub(crate) struct FollowTask {
     pub(crate) service: Arc<FollowService>,
     pub(crate) engine: Engine,
@@ -37,7 +37,7 @@ pub(crate) struct FollowTask {
     pub(crate) spawner: Spawner,
 }
 
-/// The state of following during one term.
+/// The leader's state of following the upstream during one Raft term.
 struct Term {
     follower: Follower,
     clock: Stopwatch,
@@ -58,17 +58,17 @@ impl FollowTask {
     pub(crate) async fn run(self) {
         let FollowService { chain, peers, sources, .. } = &*self.service;
         let mut raft = peers.raft.status();
-        let is_over = || chain.store.settings().taken_over_at().is_some();
+        let is_taken_over = || chain.store.settings().taken_over_at().is_some();
         // A member without a URL has work only once the log says that the cluster follows.
         while !sources.has_url() && chain.store.settings().record().source.is_unrecorded() {
             sleep(MODE_INTERVAL).await;
         }
-        while !is_over() {
-            let (term, leads) = {
+        while !is_taken_over() {
+            let (term, is_leader) = {
                 let status = raft.borrow();
                 (status.term, status.is_leader())
             };
-            if !leads {
+            if !is_leader {
                 self.service.copy_bad_block().await;
                 let elected = async { raft.wait_for(|now| now.is_leader()).await.is_ok() };
                 if timeout(IDLE_INTERVAL, elected).await == Ok(false) {
@@ -137,9 +137,9 @@ impl FollowTask {
                 continue;
             }
             if let Some(best) = term.follower.best_source().filter(|_| is_fit) {
-                let tags = sources.blocks[best].view.lock().tags;
+                let finality_tags = sources.blocks[best].view.lock().tags;
                 // The next step tries again.
-                let _ = importer.update_finality(tags).await;
+                let _ = importer.update_finality(finality_tags).await;
             }
             let _ = timeout(STEP_INTERVAL, sources.changed.notified()).await;
         }
@@ -178,8 +178,8 @@ impl FollowTask {
         }
     }
 
-    /// Writes the new mode to the database of a lone node. Its next start reads the mode before the
-    /// log, to learn that it needs no address for peers.
+    /// Persists that a single-member cluster now follows an upstream. Its next start reads the mode
+    /// before the log, to learn that it needs no address for peers.
     fn persist_mode(&self) {
         let FollowService { chain, peers, .. } = &*self.service;
         let is_alone = peers.raft.status().borrow().members.len() == 1;
@@ -236,14 +236,18 @@ impl FollowTask {
         let halt = term.follower.halt();
         let index = term.follower.best_source().or_else(|| halt.map(|(index, _)| index));
         let source = sources.blocks.get(index.unwrap_or(0));
-        let (theirs, error) = match source.and_then(|source| source.view.lock().head.clone()) {
-            Some(Ok(theirs)) => (Some((theirs.id().number, theirs.timestamp.to::<u64>())), None),
+        let (upstream_head, error) = match source.and_then(|source| source.view.lock().head.clone())
+        {
+            Some(Ok(upstream_head)) => {
+                (Some((upstream_head.id().number, upstream_head.timestamp.to::<u64>())), None)
+            }
             Some(Err(error)) => (None, Some(error)),
             None => (None, None),
         };
-        let highest_block = theirs.map_or(0, |(number, _)| number).max(head.number);
+        let highest_block = upstream_head.map_or(0, |(number, _)| number).max(head.number);
         if highest_block == head.number {
-            (term.starting_block, term.error) = (head.number, None);
+            term.starting_block = head.number;
+            term.error = None;
         }
         let host = source.map(|source| source.host());
         settings.monitor.set_follow_status(FollowStatus {
@@ -251,7 +255,7 @@ impl FollowTask {
             starting_block: term.starting_block,
             highest_block,
             lag_blocks: highest_block - head.number,
-            lag_ms: term.lag.lag_ms(now, (head.number, head.timestamp), theirs),
+            lag_ms: term.lag.lag_ms(now, (head.number, head.timestamp), upstream_head),
             fault: halt.zip(host.as_ref()).map(|((_, fault), host)| describe(host, fault)),
             invalid_block: match halt {
                 Some((_, SourceFault::Invalid { block, .. })) => Some(block.hash),

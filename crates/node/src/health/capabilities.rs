@@ -1,6 +1,6 @@
 //! The features that a binary supports, and those that the log requires.
 //!
-//! A feature is a name: the key of a setting or of a fork, or a cluster version. This program's
+//! A feature is a name: the key of a setting or of a hardfork, or a cluster version. This program's
 //! names come from the types that it decodes, so a new setting is covered without a change here.
 
 use crate::compat::previous;
@@ -19,17 +19,17 @@ use std::{
 
 /// The feature that every settings entry needs.
 const SETTINGS: &str = "settings";
-/// The feature of following another chain and of taking one over.
+/// The feature needed to follow another chain or to take one over.
 const FOLLOW: &str = "follow";
-/// The feature of recording variants and transitions of foreign blocks.
+/// The feature needed to record the rule variants and transitions of another client's chain.
 const FOREIGN_RULES: &str = "foreign rules";
 
-/// A set of features.
+/// A set of named protocol features that a release supports, or that the log requires.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Capabilities(BTreeSet<String>);
 
 impl Capabilities {
-    /// The features of this program.
+    /// Returns the features that the running binary supports.
     pub(crate) fn own() -> &'static Self {
         static OWN: LazyLock<Capabilities> = LazyLock::new(|| {
             let keys = names::<SettingsChange>().iter().chain(names::<ClusterOptions>()).copied();
@@ -41,7 +41,8 @@ impl Capabilities {
         &OWN
     }
 
-    /// The features that a program needs to apply a settings entry and to follow it.
+    /// Returns the features that a release needs to apply a settings entry and to obey it
+    /// afterwards.
     pub(crate) fn needed_for(content: &SettingsContent) -> Self {
         let mut needed = BTreeSet::from([SETTINGS.to_owned()]);
         match content {
@@ -66,7 +67,7 @@ impl Capabilities {
         Self(needed)
     }
 
-    /// The features that a program needs to follow a chain with these settings.
+    /// Returns the features that a release needs to run a chain with these settings.
     pub(crate) fn needed_by(record: &SettingsRecord) -> Self {
         let mut needed = BTreeSet::new();
         needed.extend((record.index > 0).then(|| SETTINGS.to_owned()));
@@ -79,27 +80,29 @@ impl Capabilities {
         Self(needed).with(&record.allowlists)
     }
 
-    /// Adds the features that a program needs to enforce these lists. A program that has one list
-    /// has both.
-    pub(crate) fn with(mut self, lists: &Allowlists) -> Self {
-        if !lists.is_open() {
+    /// Adds the features that a release needs to enforce these allowlists. A release that supports
+    /// one allowlist supports both.
+    pub(crate) fn with(mut self, allowlists: &Allowlists) -> Self {
+        if !allowlists.is_open() {
             self.0.extend(["senders", "deployers"].map(str::to_owned));
         }
         self
     }
 
-    /// The features that every program with these also has, unless it is refused.
+    /// Returns this set plus the features that it implies: a supported release that knows settings
+    /// entries has every feature of the previous release.
     pub(crate) fn implied(&self) -> Self {
         let previous = previous::FEATURES.split(',').filter(|_| self.has(SETTINGS));
         Self(self.0.iter().cloned().chain(previous.map(str::to_owned)).collect())
     }
 
-    /// Whether the program has a feature.
+    /// Returns whether the set contains a feature.
     pub(crate) fn has(&self, feature: &str) -> bool {
         self.0.contains(feature)
     }
 
-    /// The needed features that this set lacks, as text for an operator; `None` if it has all.
+    /// Returns the features of `needed` that this set lacks, as text for an operator, or `None` if
+    /// it has all.
     pub(crate) fn lacks(&self, needed: &Self) -> Option<String> {
         let missing: Vec<_> = needed.0.difference(&self.0).map(String::as_str).collect();
         (!missing.is_empty()).then(|| missing.join(", "))
@@ -114,14 +117,17 @@ fn version_feature(version: ClusterVersion) -> Option<String> {
     (version != ClusterVersion::default()).then(|| version_name(format_args!("{version:?}")))
 }
 
-/// Returns the keys of the forks that these changes leave scheduled, without those that a later
+/// Returns the keys of the hardforks that these changes leave scheduled, without those that a later
 /// change cancels.
 fn scheduled<'a>(changes: impl Iterator<Item = (&'a String, &'a Option<u64>)>) -> Vec<String> {
     let last: BTreeMap<_, _> = changes.collect();
-    last.into_iter().filter(|(_, at)| at.is_some()).map(|(key, _)| key.clone()).collect()
+    last.into_iter()
+        .filter(|(_, activation)| activation.is_some())
+        .map(|(key, _)| key.clone())
+        .collect()
 }
 
-/// The keys that a value has in the log.
+/// Returns the JSON keys with which a value is serialized in the log.
 fn keys(value: &impl Serialize) -> Vec<String> {
     match serde_json::to_value(value) {
         Ok(serde_json::Value::Object(fields)) => fields.into_iter().map(|(key, _)| key).collect(),
@@ -129,8 +135,8 @@ fn keys(value: &impl Serialize) -> Vec<String> {
     }
 }
 
-/// The field names of a struct, or the variant names of an enum, as its derived `Deserialize`
-/// declares them.
+/// Returns the field names of a struct, or the variant names of an enum, as its derived
+/// `Deserialize` declares them.
 fn names<T: DeserializeOwned>() -> &'static [&'static str] {
     let mut names: &[&str] = &[];
     // The recorder fails once it has the names.
@@ -138,6 +144,7 @@ fn names<T: DeserializeOwned>() -> &'static [&'static str] {
     names
 }
 
+/// A deserializer that only captures the field or variant names of a type.
 struct NameRecorder<'a>(&'a mut &'static [&'static str]);
 
 impl<'de> Deserializer<'de> for NameRecorder<'_> {
@@ -178,8 +185,8 @@ impl<'de> Deserializer<'de> for NameRecorder<'_> {
 mod tests {
     use super::*;
 
-    fn fork(key: &str, at: Option<u64>) -> SettingsChange {
-        SettingsChange { forks: [(key.to_owned(), at)].into(), ..SettingsChange::default() }
+    fn fork(key: &str, activation: Option<u64>) -> SettingsChange {
+        SettingsChange { forks: [(key.to_owned(), activation)].into(), ..SettingsChange::default() }
     }
 
     #[test]

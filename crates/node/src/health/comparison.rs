@@ -1,24 +1,19 @@
-//! Supplies the [`Comparison`] with this member's chain and the peers' responses, and carries out
-//! its inquiries.
+//! Supplies the [`blockraft_membership::Comparison`] with this member's chain and the peers'
+//! responses, and runs its inquiries.
 
-use super::{
-    faults::Fault, monitor::PeerMonitor, peer_table::PeerTable, probe::Probe, status::Answer,
-};
+use super::{monitor::PeerMonitor, peer_table::PeerTable, probe::Probe, sync_state::Answer};
 use alloy_primitives::B256;
-use blockraft_membership::{
-    ChainPoint, ChainReport, Comparison, Inquiry, LeadershipDigest, LocalChain, Query,
-};
-use blockraft_primitives::{NodeId, node_number};
-use blockraft_raft::RaftStatus;
+use blockraft_membership::{ChainPoint, ChainReport, Inquiry, LeadershipDigest, LocalChain, Query};
+use blockraft_primitives::NodeId;
 use blockraft_storage::Store;
 use futures::future::join_all;
 use tokio::time::Instant;
 
-/// Blocks behind the head that are searched for the last common one.
+/// Maximum number of blocks below the head that are searched for the last block shared with a peer.
 const SEARCHED_BLOCK_COUNT_MAX: u64 = 100_000;
 
 impl PeerMonitor {
-    /// Returns the point that this member reports.
+    /// Returns this member's head block and applied log index, as reported to peers.
     pub(super) fn point(&self) -> ChainPoint {
         let stored = self.chain.stored_point();
         let can_unwind = self.can_unwind();
@@ -35,7 +30,7 @@ impl PeerMonitor {
         LeadershipDigest::of(&self.chain.store.settings().record().leaderships)
     }
 
-    /// Begins a probe that compares chains.
+    /// Starts a chain comparison by capturing the local chain point to query a peer for.
     pub(super) fn query(&self) -> Query {
         let point = self.point();
         self.table().comparison.query(point)
@@ -55,24 +50,26 @@ impl PeerMonitor {
         // reading as the comparison.
         let stored = self.chain.stored_point();
         let can_unwind = self.can_unwind();
-        if let Some(asked_at) = confirmed_at {
-            let answer = Answer { leader: peer, asked_at, position: report.point.into() };
+        if let Some(requested_at) = confirmed_at {
+            let response =
+                Answer { leader: peer, asked_at: requested_at, position: report.point.into() };
             // An inexact point cannot be compared, so it does not count as having caught up.
-            let own = match query.point.exact {
+            let local = match query.point.exact {
                 Some(_) => stored,
                 None => ChainPoint { index: query.point.index.saturating_sub(1), ..query.point },
             };
-            table.sync.add_answer(answer, own.into());
+            table.sync.add_answer(response, local.into());
         }
         let leaderships = self.leadership_digest();
-        let (hash_at_peer_head, raft) = (self.block_hash(report.point.number), self.raft.borrow());
+        let hash_at_peer_head = self.block_hash(report.point.number);
+        let raft = self.raft.borrow();
         let journal = &mut *self.chain.journal.lock();
-        let own = LocalChain { journal, stored, hash_at_peer_head, can_unwind, leaderships };
-        table.comparison.observe(&raft.view(), peer, query, report, own);
+        let local = LocalChain { journal, stored, hash_at_peer_head, can_unwind, leaderships };
+        table.comparison.observe(&raft.view(), peer, query, report, local);
     }
 
-    /// Probes the witnesses, and returns their leader if their responses condemn this member's
-    /// chain.
+    /// Probes the inquiry's witnesses. Returns their leader if the responses show that a majority
+    /// holds another chain than this member.
     pub(super) async fn inquire(&self, inquiry: Inquiry) -> Option<NodeId> {
         let probe = Probe::at(&inquiry.point);
         let witnesses: Vec<_> = inquiry.witnesses.iter().map(|id| self.probe(*id, probe)).collect();
@@ -92,8 +89,8 @@ impl PeerMonitor {
         while low < high {
             let (_, details) =
                 self.probe(peer, Probe { block: Some(number), ..Probe::default() }).await.ok()?;
-            let own = store.header(number).ok().flatten().map(|header| header.hash());
-            if own.is_some() && own == details.block_hash {
+            let local = store.header(number).ok().flatten().map(|header| header.hash());
+            if local.is_some() && local == details.block_hash {
                 low = number;
             } else {
                 high = details.point.number.clamp(low, number - 1);
@@ -113,34 +110,10 @@ impl PeerMonitor {
     }
 }
 
-/// Returns the block at which the search for a common block ends.
+/// Returns the number of the oldest block that the search for a common block examines.
 pub(crate) fn oldest_compared_block(store: &Store) -> u64 {
     store
         .head_number()
         .saturating_sub(SEARCHED_BLOCK_COUNT_MAX)
         .max(store.first_block().unwrap_or(0))
-}
-
-/// Returns the faults that depend on the comparison, each with its text if it applies.
-pub(super) fn chain_faults(
-    comparison: &Comparison,
-    raft: &RaftStatus,
-) -> [(Fault, Option<String>); 3] {
-    let quarantine = "a leader has contradicted this node's log, so it neither acknowledges nor votes until a majority \
-                      has decided: start the members that are down";
-    let differs = |found: Option<(NodeId, u64)>, consequence: &str| {
-        let (node, number) = found.map(|(id, number)| (node_number(id), number))?;
-        Some(format!(
-            "this node's chain is not node {node}'s, at block {number} or before, and {consequence}"
-        ))
-    };
-    let unconfirmed = "no majority confirms it: start the members that are down";
-    [
-        (Fault::Quarantine, raft.is_quarantined.then(|| quarantine.to_owned())),
-        (Fault::ContestedChain, differs(comparison.contested_by(&raft.view()), unconfirmed)),
-        (
-            Fault::LeadersChain,
-            differs(comparison.differing_leader(&raft.view()), "that node leads"),
-        ),
-    ]
 }

@@ -4,20 +4,20 @@
 use std::collections::BTreeMap;
 use tokio::sync::watch;
 
-/// A kind of fault. Readiness reports the first in this order.
+/// A reason why this member is not ready. Readiness reports the first active one in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Fault {
     /// The state on disk is damaged.
     Damage,
-    /// The log needs something that this program lacks.
+    /// The log requires a feature that this release lacks.
     Program,
-    /// The member must abandon its chain, and has no room to keep it.
+    /// The member must abandon its chain, but has no room to retain it as a retired generation.
     Retirement,
-    /// The member needs another member's state, or its transfer cannot continue.
+    /// The member needs a state transfer, or its state transfer cannot continue.
     Transfer,
     /// Another cluster of the same name exists.
     SecondCluster,
-    /// The membership does not have this node.
+    /// This node is not in the cluster's membership.
     NotMember,
     /// Some voter has another chain, and no majority confirms this member's.
     ContestedChain,
@@ -26,9 +26,9 @@ pub(crate) enum Fault {
     /// Raft keeps this member in quarantine, because a leader has contradicted its committed
     /// entries.
     Quarantine,
-    /// The search for a second cluster has not finished.
+    /// The split-brain check, which searches for a second cluster, has not finished.
     Searching,
-    /// The node has no log yet: it waits for the other founders, or for a cluster to add it.
+    /// The node has no log yet: it waits for the other initial members, or for a cluster to add it.
     NoLog,
 }
 
@@ -47,42 +47,42 @@ impl Fault {
     }
 }
 
-/// The current faults with their texts; cheap to clone.
+/// The shared set of active faults, each with its message for the operator. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Faults(watch::Sender<BTreeMap<Fault, String>>);
 
 impl Faults {
     /// Reports a fault, or clears it with `None`. Returns whether the fault is new.
-    pub(crate) fn set(&self, fault: Fault, text: Option<String>) -> bool {
+    pub(crate) fn set(&self, fault: Fault, message: Option<String>) -> bool {
         let mut is_new = false;
-        self.0.send_if_modified(|faults| match text {
-            Some(text) => {
-                let before = faults.insert(fault, text.clone());
-                is_new = before.is_none();
-                before != Some(text)
+        self.0.send_if_modified(|faults| match message {
+            Some(message) => {
+                let previous = faults.insert(fault, message.clone());
+                is_new = previous.is_none();
+                previous != Some(message)
             }
             None => faults.remove(&fault).is_some(),
         });
         is_new
     }
 
-    /// Whether this fault is reported.
+    /// Returns whether this fault is active.
     pub(crate) fn has(&self, fault: Fault) -> bool {
         self.0.borrow().contains_key(&fault)
     }
 
-    /// The text of the first fault.
+    /// Returns the message of the active fault with the highest priority.
     pub(crate) fn first(&self) -> Option<String> {
         self.0.borrow().values().next().cloned()
     }
 
-    /// The text of the first fault that keeps this member from leading.
+    /// Returns the message of the first active fault that prevents this member from leading.
     pub(crate) fn against_leading(&self) -> Option<String> {
         let faults = self.0.borrow();
-        faults.iter().find(|(fault, _)| fault.forbids_leading()).map(|(_, text)| text.clone())
+        faults.iter().find(|(fault, _)| fault.forbids_leading()).map(|(_, message)| message.clone())
     }
 
-    /// A receiver that is notified of every change.
+    /// Returns a receiver that is notified of every change.
     pub(crate) fn subscribe(&self) -> watch::Receiver<BTreeMap<Fault, String>> {
         self.0.subscribe()
     }

@@ -1,14 +1,14 @@
-//! Whether this member is fit to lead: its clock is the cluster's, its disks have room, and it has
-//! no fault against leading.
+//! Decides whether this member is fit to lead: its clock agrees with the cluster's, its disks have
+//! room, and it has no fault that forbids leading.
 //!
 //! Clocks are compared after every round of probes, and once more before a new leader builds its
-//! first block, because a block's time never goes back. A leader that is not fit hands over to a
-//! member that is. While there is none, nothing is written.
+//! first block, because block timestamps never decrease. An unfit leader transfers leadership to a
+//! fit member. While there is none, nothing is written.
 
 use super::{
     capabilities::Capabilities,
     faults::{Fault, Faults},
-    history::History,
+    history_range::History,
     monitor::PeerMonitor,
     probe::{Condition, Details, Probe, ProbeResponse},
 };
@@ -27,16 +27,17 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use std::{fmt, sync::Arc};
 use tokio::{sync::watch, time::Instant};
 
-/// Why a member does not lead.
+/// The reason why a member is not fit to lead.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Impediment {
-    /// Its clock is `ahead_ms` milliseconds ahead of the cluster's.
+    /// The member's clock is `ahead_ms` milliseconds ahead of the cluster's; negative if it is
+    /// behind.
     Clock { ahead_ms: i64 },
-    /// Its disk has only `free` bytes left.
+    /// The member's disk has only `free` bytes left.
     Disk { free: u64 },
-    /// Applied entries cannot be persisted.
+    /// The disk is full, so applied entries cannot be persisted.
     Full,
-    /// Its `--follow` differs from that of other members.
+    /// The member's `--follow` flag differs from that of other members.
     Source(&'static str),
     /// A fault that another task reports.
     Fault(String),
@@ -58,7 +59,7 @@ impl fmt::Display for Impediment {
     }
 }
 
-/// The fitness of this member.
+/// Tracks whether this member is fit to lead, and responds to its peers' health probes.
 #[derive(Debug)]
 pub(crate) struct Fitness {
     chain: Arc<Chain>,
@@ -66,7 +67,8 @@ pub(crate) struct Fitness {
     monitor: Arc<PeerMonitor>,
     clock: BlockClock,
     faults: Faults,
-    /// Sent again every second for as long as there is one.
+    /// The reason why this member is unfit, if any. Subscribers are notified every second while it
+    /// is set.
     impediment: watch::Sender<Option<Impediment>>,
 }
 
@@ -82,12 +84,13 @@ impl Fitness {
         Self { chain, persistence, monitor, clock, faults, impediment }
     }
 
-    /// The clock that blocks are made by.
+    /// Returns the clock for block timestamps.
     pub(crate) fn clock(&self) -> BlockClock {
         self.clock.clone()
     }
 
-    /// Changes when fitness does, and every second while this member is not fit.
+    /// Returns a subscription that is notified when fitness changes, and every second while this
+    /// member is unfit.
     pub(crate) fn changes(&self) -> FitnessChanges {
         FitnessChanges(self.impediment.subscribe())
     }
@@ -97,7 +100,8 @@ impl Fitness {
         self.impediment.borrow().is_none()
     }
 
-    /// The fit voter that has most of the log.
+    /// Returns the fit voter with the longest replicated log, the best target of a leadership
+    /// transfer.
     pub(crate) fn successor(&self) -> Option<NodeId> {
         let raft = self.monitor.raft.borrow().clone();
         self.monitor.table().successor(&raft)
@@ -112,7 +116,8 @@ impl Fitness {
         loop {
             let clock = tokio::select! {
                 Ok(()) = rounds.changed() => {
-                    let (since, raft) = (*rounds.borrow(), self.monitor.raft.borrow().clone());
+                    let since = *rounds.borrow();
+                    let raft = self.monitor.raft.borrow().clone();
                     self.judge_clock(&raft, since, self.clock.read())
                 }
                 Ok(()) = faults.changed() => ClockVerdict::Unknown,
@@ -129,7 +134,8 @@ impl Fitness {
         if self.faults.has(Fault::Searching) {
             return None;
         }
-        let (since, reading) = (Instant::now(), self.clock.read());
+        let since = Instant::now();
+        let reading = self.clock.read();
         let raft = self.monitor.raft.borrow().clone();
         let voters = raft.members.iter().filter(|member| member.voter && member.id != raft.id);
         let mut polls: FuturesUnordered<_> =
@@ -145,27 +151,30 @@ impl Fitness {
     }
 
     fn update(&self, clock: ClockVerdict) -> bool {
-        let earlier = match *self.impediment.borrow() {
+        let previous_skew_ms = match *self.impediment.borrow() {
             Some(Impediment::Clock { ahead_ms }) => Some(ahead_ms),
             _ => None,
         };
-        let wrong_clock = clock.error_ms(earlier).map(|ahead_ms| Impediment::Clock { ahead_ms });
+        let wrong_clock =
+            clock.error_ms(previous_skew_ms).map(|ahead_ms| Impediment::Clock { ahead_ms });
         let fault = || self.faults.against_leading().map(Impediment::Fault);
-        let found = wrong_clock.or_else(fault).or_else(|| self.find_lack_of_room());
-        let found = found.or_else(|| self.find_other_source());
-        let is_fit = found.is_none();
+        let unfit_reason = wrong_clock.or_else(fault).or_else(|| self.find_lack_of_room());
+        let unfit_reason = unfit_reason.or_else(|| self.find_other_source());
+        let is_fit = unfit_reason.is_none();
         metrics::gauge!("blockraft_leader_fit").set(f64::from(u8::from(is_fit)));
-        self.impediment.send_if_modified(|known| {
-            let is_news = known.is_none() != is_fit;
-            match &found {
-                Some(impediment) if is_news => {
+        self.impediment.send_if_modified(|current| {
+            let has_changed = current.is_none() != is_fit;
+            match &unfit_reason {
+                Some(impediment) if has_changed => {
                     tracing::error!("THIS MEMBER DOES NOT LEAD: {impediment}");
                 }
-                None if is_news => tracing::info!("this member is eligible for leadership again"),
+                None if has_changed => {
+                    tracing::info!("this member is eligible for leadership again");
+                }
                 _ => {}
             }
-            *known = found;
-            is_news || !is_fit
+            *current = unfit_reason;
+            has_changed || !is_fit
         });
         is_fit
     }
@@ -200,8 +209,8 @@ impl Fitness {
         ProbeResponse { condition, details: Some(details) }.encode()
     }
 
-    /// Judges a reading of this member's clock by the voters that were probed at `since` or later.
-    /// A correct reading becomes the time of blocks.
+    /// Checks a reading of this member's clock against the voters that were probed at `since` or
+    /// later. A correct reading becomes the base of block timestamps.
     fn judge_clock(&self, raft: &RaftStatus, since: Instant, reading: WallClock) -> ClockVerdict {
         let clocks = self.evaluate(raft, since, reading, ClockProbes::offsets);
         let farthest = clocks.iter().copied().max_by_key(|ahead_ms| ahead_ms.unsigned_abs());
@@ -234,7 +243,8 @@ impl Fitness {
     /// Checks this member's `--follow` against the other voters'. One member's flag must not stop a
     /// chain that the cluster builds.
     fn find_other_source(&self) -> Option<Impediment> {
-        let (store, raft) = (&self.chain.store, self.monitor.raft.borrow().clone());
+        let store = &self.chain.store;
+        let raft = self.monitor.raft.borrow().clone();
         let others = self.monitor.table().upstreams(&raft);
         let missing = "other members follow another chain, and this one has no --follow";
         let reason = match (store.settings().record().source, self.monitor.has_upstream) {
@@ -243,8 +253,8 @@ impl Fitness {
                 others.iter().any(|(has_upstream, _)| *has_upstream).then_some(missing)
             }
             (BlockSource::Unrecorded, true) if Origin::is_marked(&store.head()) => {
-                let stray = "it has --follow, and other members build their own chain: give it to all or to none";
-                others.iter().any(|(has_upstream, _)| !has_upstream).then_some(stray)
+                let unexpected_follow = "it has --follow, and other members build their own chain: give it to all or to none";
+                others.iter().any(|(has_upstream, _)| !has_upstream).then_some(unexpected_follow)
             }
             _ => None,
         };
@@ -268,7 +278,7 @@ impl Fitness {
     }
 }
 
-/// See [`Fitness::changes`].
+/// A subscription to changes of this member's fitness to lead, created by [`Fitness::changes`].
 #[derive(Debug)]
 pub(crate) struct FitnessChanges(watch::Receiver<Option<Impediment>>);
 
@@ -276,7 +286,7 @@ impl FitnessChanges {
     /// Waits for a change and returns whether the member is then fit to lead.
     pub(crate) async fn next(&mut self) -> bool {
         if self.0.changed().await.is_err() {
-            // The node stops.
+            // The node is shutting down.
             return std::future::pending().await;
         }
         self.0.borrow_and_update().is_none()

@@ -1,6 +1,6 @@
 //! Determines how far a majority of the voters can unwind the chain.
 
-use super::probe::Probe;
+use super::{history_range::History, probe::Probe};
 use crate::peers::{Peers, pull::fetch};
 use blockraft_primitives::NodeId;
 use blockraft_storage::{
@@ -8,39 +8,18 @@ use blockraft_storage::{
     transfer::{Part, Request},
 };
 use futures::{StreamExt, stream::FuturesUnordered};
-use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 /// How long a voter may take to apply the entries that this member has applied.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
-/// Pause between two probes of a voter that is behind.
+/// Interval between probes of a voter that is behind.
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(5);
-/// How long a voter may take to send a summary.
+/// How long a voter may take to send the summary of its stored chain.
 const SUMMARY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The range of blocks whose states a member keeps.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct History {
-    /// The number of blocks behind the head that are not pruned.
-    pub(crate) blocks: u64,
-    /// The oldest block with a state.
-    pub(crate) oldest: u64,
-}
-
-impl History {
-    pub(crate) fn of(store: &Store) -> Self {
-        Self { blocks: store.history_blocks(), oldest: store.oldest_state() }
-    }
-
-    /// Returns the oldest block whose state is certain to remain while the chain ends at `head`.
-    pub(crate) fn floor(self, head: u64) -> u64 {
-        self.oldest.max(head.saturating_sub(self.blocks))
-    }
-}
-
-/// Returns the history that enough other voters have to form a majority with this member, or `None`
-/// if too few respond. It returns as soon as that history includes block `wanted`.
+/// Returns the range of states retained by enough other voters to form a majority with this member,
+/// or `None` if too few respond. It returns as soon as that range includes block `wanted`.
 pub(crate) async fn of_majority(store: &Store, peers: &Peers, wanted: u64) -> Option<History> {
     let head = store.head_number();
     let index = store.applied_index().unwrap_or(0);
@@ -54,21 +33,21 @@ pub(crate) async fn of_majority(store: &Store, peers: &Peers, wanted: u64) -> Op
         }
     }
     let mut longest: Vec<History> = Vec::new();
-    while (longest.len() < needed || longest.last().is_some_and(|it| it.floor(head) > wanted))
+    while (longest.len() < needed || longest.last().is_some_and(|range| range.floor(head) > wanted))
         && let Some(response) = responses.next().await
     {
         longest.extend(response);
-        longest.sort_by_key(|it| it.floor(head));
+        longest.sort_by_key(|range| range.floor(head));
         longest.truncate(needed);
     }
     (longest.len() == needed).then(|| History {
-        blocks: longest.iter().map(|it| it.blocks).min().unwrap_or(u64::MAX),
-        oldest: longest.iter().map(|it| it.floor(head)).max().unwrap_or(0),
+        blocks: longest.iter().map(|range| range.blocks).min().unwrap_or(u64::MAX),
+        oldest: longest.iter().map(|range| range.floor(head)).max().unwrap_or(0),
     })
 }
 
-/// Returns a voter's history after the entry at `index`. Before that entry its head may be higher,
-/// so it may still prune more.
+/// Returns the range of states that a voter retains after the entry at `index`. Before that entry
+/// its head may be higher, so it may still prune more.
 async fn of_voter(peers: &Peers, id: NodeId, index: u64) -> Option<History> {
     let probed = async {
         loop {

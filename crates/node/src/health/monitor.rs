@@ -1,16 +1,15 @@
 //! The task that polls the other members, records their responses in the [`PeerTable`], and
-//! publishes what follows from it.
+//! publishes the resulting faults and peer exclusions.
 //!
 //! All members are probed once a second; that is a *round*. The leader is also probed in between,
 //! because readiness needs it.
 
 use super::{
     capabilities::Capabilities,
-    comparison::chain_faults,
     faults::{Fault, Faults},
     peer_table::{PeerTable, Program},
     probe::{Condition, Details, Probe, ProbeResponse},
-    status::{ANSWER_VALID, Answer, Position},
+    sync_state::{ANSWER_VALID, Answer, Position},
 };
 use crate::{
     chain::{Chain, ChainMode},
@@ -18,8 +17,8 @@ use crate::{
     peers::{PeerError, Peers},
 };
 use blockraft_api::FollowStatus;
-use blockraft_membership::ClockSample;
-use blockraft_primitives::NodeId;
+use blockraft_membership::{ClockSample, Comparison};
+use blockraft_primitives::{NodeId, node_number};
 use blockraft_raft::RaftStatus;
 use futures::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
@@ -29,14 +28,14 @@ use tokio::{
     time::{Instant, MissedTickBehavior, sleep_until, timeout},
 };
 
-/// Time between two rounds.
+/// Interval between rounds, in each of which all members are probed.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
-/// Time between two probes of the leader.
+/// Interval between probes of the leader.
 const LEADER_INTERVAL: Duration = Duration::from_millis(500);
-/// Time between two probes of the leader while this member is not in sync.
+/// Interval between probes of the leader while this member is not in sync.
 const LEADER_INTERVAL_SYNCING: Duration = Duration::from_millis(50);
 
-/// The owner of the table of peers.
+/// Probes the other members periodically, and owns the [`PeerTable`] of their responses.
 #[derive(Debug)]
 pub(crate) struct PeerMonitor {
     pub(crate) chain: Arc<Chain>,
@@ -48,16 +47,16 @@ pub(crate) struct PeerMonitor {
     pub(crate) raft: watch::Receiver<RaftStatus>,
     faults: Faults,
     table: Mutex<PeerTable>,
-    /// The start of the last completed round.
+    /// The start time of the last completed round of probes.
     pub(crate) rounds: watch::Sender<Instant>,
     /// Notified after every poll of the leader, also while there is none.
     pub(crate) leader_polls: watch::Sender<()>,
-    /// Sent after every round: the leader of the majority, if that round has condemned this
-    /// member's chain.
+    /// The leader of the majority, if the last round found that a majority holds another chain than
+    /// this member. It is sent after every round.
     pub(crate) outvoted_by: watch::Sender<Option<NodeId>>,
 }
 
-/// The reason why a probe has returned no details.
+/// The reason why a health probe of a peer failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ProbeError {
     /// The peer runs a release before the upgrade window.
@@ -69,13 +68,13 @@ pub(crate) enum ProbeError {
 impl PeerMonitor {
     pub(crate) fn new(
         chain: Arc<Chain>,
-        (mode, has_upstream): (ChainMode, bool),
+        mode: ChainMode,
+        has_upstream: bool,
         peers: Peers,
         faults: Faults,
     ) -> Self {
         let raft = peers.raft.status();
         let rounds = watch::Sender::new(Instant::now());
-        let (table, leader_polls, outvoted_by) = Default::default();
         let monitor = Self {
             chain,
             mode,
@@ -83,10 +82,10 @@ impl PeerMonitor {
             peers,
             raft,
             faults,
-            table,
+            table: Mutex::default(),
             rounds,
-            leader_polls,
-            outvoted_by,
+            leader_polls: watch::Sender::default(),
+            outvoted_by: watch::Sender::default(),
         };
         monitor.update(|_| {});
         monitor
@@ -97,22 +96,22 @@ impl PeerMonitor {
         tokio::join!(self.poll_rounds(), self.follow_leader(), self.probe_new_members());
     }
 
-    /// Returns the state of following, if the leader has reported one.
+    /// Returns the status of following an upstream chain, if the leader has reported one.
     pub(crate) fn follow_status(&self) -> Option<FollowStatus> {
         self.table().follow.clone()
     }
 
-    /// Records the state of following on the leader.
+    /// Records the status of following an upstream chain. Called on the leader.
     pub(crate) fn set_follow_status(&self, status: FollowStatus) {
         self.table().follow = Some(status);
     }
 
-    /// Locks the table.
+    /// Locks the peer table.
     pub(crate) fn table(&self) -> MutexGuard<'_, PeerTable> {
         self.table.lock()
     }
 
-    /// Probes a peer, and records its program.
+    /// Probes a peer, and records the features of its release.
     pub(crate) async fn probe(
         &self,
         peer: NodeId,
@@ -141,7 +140,8 @@ impl PeerMonitor {
     pub(crate) fn mark_unsupported(&self, peer: NodeId, at: Instant) {
         self.update(|table| {
             let row = table.row(peer);
-            (row.program, row.probed_at) = (Some(Program::Unsupported), Some(at));
+            row.program = Some(Program::Unsupported);
+            row.probed_at = Some(at);
         });
     }
 
@@ -149,7 +149,7 @@ impl PeerMonitor {
     /// new leader waits for a majority's clocks, and therefore also for the comparison with their
     /// chains.
     pub(crate) async fn poll(&self, peer: NodeId) {
-        let asked_at = Instant::now();
+        let requested_at = Instant::now();
         let query = self.query();
         let Ok((condition, details)) = self.probe(peer, Probe::at(&query.point)).await else {
             return self.update(|table| {
@@ -159,20 +159,20 @@ impl PeerMonitor {
         };
         let Condition { unix_ms, is_fit, .. } = condition;
         let sample =
-            ClockSample { unix_ms, is_fit, sent_at: asked_at, received_at: Instant::now() };
+            ClockSample { unix_ms, is_fit, sent_at: requested_at, received_at: Instant::now() };
         self.update(|table| {
-            let confirmed_at = (details.leads == Some(true)).then_some(asked_at);
+            let confirmed_at = (details.leads == Some(true)).then_some(requested_at);
             self.observe(table, peer, query, details.report(), confirmed_at);
             table.clocks.record(peer, sample);
         });
     }
 
     async fn poll_rounds(&self) {
-        let mut seconds = tokio::time::interval(ROUND_INTERVAL);
-        seconds.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticker = tokio::time::interval(ROUND_INTERVAL);
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            seconds.tick().await;
-            let started = Instant::now();
+            ticker.tick().await;
+            let started_at = Instant::now();
             let members = others(&self.raft.borrow());
             join_all(members.into_iter().map(|member| self.poll(member))).await;
             let inquiry = self.update(|table| {
@@ -180,7 +180,7 @@ impl PeerMonitor {
                 table.prune(&raft, Instant::now());
                 table.comparison.end_round(&raft.view(), &raft.contradicted_by, self.point())
             });
-            self.rounds.send_replace(started);
+            self.rounds.send_replace(started_at);
             let verdict = match inquiry {
                 Some(inquiry) => self.inquire(inquiry).await,
                 None => None,
@@ -189,7 +189,7 @@ impl PeerMonitor {
         }
     }
 
-    /// Checks the program of each new member without waiting for the next round.
+    /// Checks the release of each new member without waiting for the next round.
     async fn probe_new_members(&self) {
         let mut raft = self.raft.clone();
         let mut known = others(&raft.borrow());
@@ -218,26 +218,28 @@ impl PeerMonitor {
 
     async fn keep_polling(&self, leader: Option<NodeId>) {
         loop {
-            let asked_at = Instant::now();
+            let requested_at = Instant::now();
             if let Some(leader) = leader {
-                self.poll_leader(leader, asked_at).await;
+                self.poll_leader(leader, requested_at).await;
             }
             self.leader_polls.send_replace(());
             let is_in_sync = self.table().sync.is_in_sync(Instant::now());
-            let pause = if is_in_sync { LEADER_INTERVAL } else { LEADER_INTERVAL_SYNCING };
-            sleep_until(asked_at + pause).await;
+            let interval = if is_in_sync { LEADER_INTERVAL } else { LEADER_INTERVAL_SYNCING };
+            sleep_until(requested_at + interval).await;
         }
     }
 
     /// Records the leader's position, provided that a majority confirms its leadership.
-    async fn poll_leader(&self, leader: NodeId, asked_at: Instant) -> Option<()> {
+    async fn poll_leader(&self, leader: NodeId, requested_at: Instant) -> Option<()> {
         if leader == self.peers.own_id() {
             let stored = self.chain.stored_point();
             let committed = timeout(ANSWER_VALID, self.peers.raft.barrier()).await.ok()?.ok()?;
             let last_index = self.raft.borrow().last_log_index.unwrap_or(0).max(committed);
             self.chain.journal.lock().settle(stored, last_index);
             let position = Position::of(&self.chain.store);
-            self.table().sync.add_answer(Answer { leader, asked_at, position }, position);
+            self.table()
+                .sync
+                .add_answer(Answer { leader, asked_at: requested_at, position }, position);
             return Some(());
         }
         let query = self.query();
@@ -249,13 +251,13 @@ impl PeerMonitor {
         };
         leads.then(|| {
             self.update(|table| {
-                self.observe(table, leader, query, details.report(), Some(asked_at));
+                self.observe(table, leader, query, details.report(), Some(requested_at));
                 table.follow = details.follow;
             })
         })
     }
 
-    /// Changes the table, and publishes the exclusions and faults that follow from it before the
+    /// Modifies the peer table, and publishes the resulting exclusions and faults before the
     /// lock is released.
     pub(crate) fn update<T>(&self, change: impl FnOnce(&mut PeerTable) -> T) -> T {
         let mut table = self.table();
@@ -263,9 +265,9 @@ impl PeerMonitor {
         self.publish_exclusions(&mut table);
         self.peers.raft.set_state_relations(table.comparison.state_relations());
         let faults = chain_faults(&table.comparison, &self.raft.borrow());
-        for (fault, text) in faults {
-            if self.faults.set(fault, text.clone()) && fault == Fault::LeadersChain {
-                tracing::error!("TWO CHAINS: {}", text.unwrap_or_default());
+        for (fault, message) in faults {
+            if self.faults.set(fault, message.clone()) && fault == Fault::LeadersChain {
+                tracing::error!("TWO CHAINS: {}", message.unwrap_or_default());
             }
         }
         result
@@ -299,4 +301,26 @@ impl PeerMonitor {
 /// Returns the ids of the other members.
 fn others(raft: &RaftStatus) -> Vec<NodeId> {
     raft.members.iter().map(|member| member.id).filter(|id| *id != raft.id).collect()
+}
+
+/// Returns the faults that depend on the comparison of chains, each with its message if it is
+/// active.
+fn chain_faults(comparison: &Comparison, raft: &RaftStatus) -> [(Fault, Option<String>); 3] {
+    let quarantine = "a leader has contradicted this node's log, so it neither acknowledges nor votes until a majority \
+                      has decided: start the members that are down";
+    let differs = |found: Option<(NodeId, u64)>, consequence: &str| {
+        let (node, number) = found.map(|(id, number)| (node_number(id), number))?;
+        Some(format!(
+            "this node's chain is not node {node}'s, at block {number} or before, and {consequence}"
+        ))
+    };
+    let unconfirmed = "no majority confirms it: start the members that are down";
+    [
+        (Fault::Quarantine, raft.is_quarantined.then(|| quarantine.to_owned())),
+        (Fault::ContestedChain, differs(comparison.contested_by(&raft.view()), unconfirmed)),
+        (
+            Fault::LeadersChain,
+            differs(comparison.differing_leader(&raft.view()), "that node leads"),
+        ),
+    ]
 }

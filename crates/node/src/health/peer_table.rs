@@ -1,10 +1,10 @@
 //! The table of peers: everything that this member has learned about the others by probing them.
 //!
-//! The table is plain data, which [`super::monitor`] fills. The exclusion of members and the inputs
-//! of fitness are functions of it here, the comparison of chains in [`super::comparison`], and
-//! readiness in [`super::status`].
+//! The table is plain data, which [`super::monitor`] fills. This file derives the excluded members
+//! and the inputs of fitness from it; [`super::comparison`] compares chains, and [`super::status`]
+//! derives readiness.
 
-use super::{capabilities::Capabilities, status::SyncState};
+use super::{capabilities::Capabilities, sync_state::SyncState};
 use crate::compat::unsupported;
 use blockraft_api::FollowStatus;
 use blockraft_membership::{ClockProbes, Comparison};
@@ -23,35 +23,35 @@ pub(crate) struct PeerTable {
     pub(crate) rows: BTreeMap<NodeId, Row>,
     /// The peers' clocks and fitness.
     pub(crate) clocks: ClockProbes<Instant>,
-    /// The features that the log requires, and the index of the settings entry that they follow
-    /// from.
+    /// The log index of the last settings entry, and the features that the log requires as of that
+    /// entry.
     pub(crate) needed: (u64, Capabilities),
     /// The last result of [`Self::exclusions`]. Every incoming request is checked against it.
     pub(crate) excluded: BTreeMap<NodeId, String>,
     pub(crate) comparison: Comparison,
     pub(super) sync: SyncState,
-    /// The state of following, as this member has it as the leader, or as its leader last reported
-    /// it.
+    /// The status of following an upstream chain: this member's own if it leads, or else the
+    /// leader's last report.
     pub(crate) follow: Option<FollowStatus>,
 }
 
-/// The known facts about one peer.
+/// The results of probing one peer.
 #[derive(Debug, Default)]
 pub(crate) struct Row {
-    /// The program that it last reported. It is kept when the peer stops responding.
+    /// The release that the peer last reported. It is retained when the peer stops responding.
     pub(crate) program: Option<Program>,
-    /// When the probe was sent that last checked its program.
+    /// The send time of the last probe that checked the peer's release.
     pub(crate) probed_at: Option<Instant>,
-    /// Whether it had a URL to follow at that probe.
+    /// Whether the peer had a `--follow` URL at its last probe.
     pub(crate) has_upstream: bool,
 }
 
-/// The program that a peer runs.
+/// The release that a peer runs, as far as compatibility is concerned.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Program {
     /// A release within the upgrade window, with its features.
     Supported(Capabilities),
-    /// An older release.
+    /// A release that predates the upgrade window.
     Unsupported,
 }
 
@@ -74,8 +74,9 @@ impl PeerTable {
 
     /// Sets the features that the log requires as of the settings entry at `index`.
     ///
-    /// The leader checks all programs before it requires a feature. A row that lacks only the new
-    /// features therefore predates an upgrade, and is reset so that the peer is probed again.
+    /// The leader checks all members' releases before it requires a feature. A row that lacks only
+    /// the new features therefore predates an upgrade, and is reset so that the peer is probed
+    /// again.
     pub(crate) fn require(&mut self, index: u64, needed: Capabilities) {
         for row in self.rows.values_mut() {
             if let Some(Program::Supported(features)) = &row.program
@@ -88,7 +89,7 @@ impl PeerTable {
         self.needed = (index, needed);
     }
 
-    /// Returns the peers that get no vote and no entries because of their program, each with the
+    /// Returns the peers that get no vote and no entries because of their release, each with the
     /// reason.
     pub(crate) fn exclusions(&self) -> BTreeMap<NodeId, String> {
         let reason = |id: NodeId, row: &Row| {
@@ -117,7 +118,7 @@ impl PeerTable {
         self.rows.keys().find(|id| self.is_unsupported(**id)).copied().map(unsupported::refusal)
     }
 
-    /// Returns the fit voter that has most of the log.
+    /// Returns the fit voter with the longest replicated log.
     pub(crate) fn successor(&self, raft: &RaftStatus) -> Option<NodeId> {
         let is_fit = |id| self.clocks.is_fit(id) && !self.excluded.contains_key(&id);
         let fit = raft.members.iter().filter(|member| member.voter && is_fit(member.id));

@@ -1,9 +1,9 @@
-//! The request that members send each other every second.
+//! The health probe that members send each other every second.
 //!
 //! The response is a [`Condition`] in postcard, followed by [`Details`] in JSON. Only releases
 //! before the upgrade window omit the details.
 
-use super::{capabilities::Capabilities, history::History};
+use super::{capabilities::Capabilities, history_range::History};
 use crate::peers::{Kind, Malformed, PeerRequest, wire};
 use alloy_primitives::B256;
 use blockraft_api::FollowStatus;
@@ -13,54 +13,54 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// Asks a member for its clock, fitness, program and chain.
+/// A request for a member's clock, fitness, supported features and chain position.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct Probe {
-    /// Also asks for the hash of the block at this height.
+    /// The height of a block whose hash is also requested.
     pub(crate) block: Option<u64>,
-    /// Also asks for the member's point at this log index.
+    /// A log index at which the member's chain point is also requested.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) index: Option<u64>,
-    /// Whether the sender's readiness depends on the response. It then waits twice as long.
+    /// Whether the sender's readiness depends on the response. The timeout is then doubled.
     #[serde(skip)]
     pub(crate) is_for_readiness: bool,
 }
 
 impl Probe {
-    /// Creates a probe that asks for the member's chain at the height and the index of `point`.
+    /// Creates a probe that queries the member's chain at the height and the log index of `point`.
     pub(super) fn at(point: &ChainPoint) -> Self {
         Self { block: Some(point.number), index: Some(point.index), is_for_readiness: false }
     }
 }
 
-/// The first part of the response.
+/// The first part of a probe's response, in postcard: the member's clock and fitness.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Condition {
-    /// The member's wall clock.
+    /// The member's wall clock, in Unix milliseconds.
     pub(crate) unix_ms: u64,
-    /// Whether it may lead.
+    /// Whether the member is fit to lead.
     pub(crate) is_fit: bool,
-    /// The newest version of log entries that it reads.
+    /// The newest version of log entries that the member can decode.
     pub(crate) entry_version: u8,
 }
 
-/// The part of a probe's response that follows the member's condition. Later releases may add
-/// fields.
+/// The second part of a probe's response, in JSON: the member's features and chain. Later releases
+/// may add fields.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Details {
-    /// The features of the member's program.
+    /// The features that the member's release supports.
     pub(crate) capabilities: Capabilities,
     /// The member's head block.
     pub(crate) point: ChainPoint,
-    /// The last index of its log.
+    /// The last index of the member's Raft log.
     pub(crate) last_log_index: u64,
-    /// Whether a majority of the voters has recently had its chain.
+    /// Whether a majority of the voters was recently seen to have the member's chain.
     pub(crate) is_confirmed: bool,
-    /// The hash that [`Probe::block`] asked for, if the member has that block.
+    /// The block hash requested by [`Probe::block`], if the member has that block.
     pub(crate) block_hash: Option<B256>,
-    /// The point that [`Probe::index`] asked for, if the member's journal has it.
+    /// The chain point requested by [`Probe::index`], if the member's journal has it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) point_at: Option<ChainPoint>,
     /// Whether the member's chain can unwind blocks. Releases up to 0.3.0, which keep no journal,
@@ -71,7 +71,7 @@ pub(crate) struct Details {
     /// (aead74f) omits it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) leads: Option<bool>,
-    /// The states that the member keeps. Releases up to 0.3.0 omit it.
+    /// The range of states that the member retains. Releases up to 0.3.0 omit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) history: Option<History>,
     /// The digest of the member's leaderships, which are recorded from cluster version 5 on.
@@ -80,7 +80,7 @@ pub(crate) struct Details {
     /// Whether the member has a URL to follow.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_upstream: bool,
-    /// The state of following, as the member knows it.
+    /// The status of following an upstream chain, as far as the member knows it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) follow: Option<FollowStatus>,
 }
@@ -111,7 +111,7 @@ pub(crate) struct ProbeResponse {
 }
 
 impl ProbeResponse {
-    /// The response's bytes.
+    /// Encodes the response for the wire.
     pub(crate) fn encode(&self) -> Bytes {
         let details = self.details.as_ref().map(wire::to_json).unwrap_or_default();
         [wire::to_postcard(&self.condition), details].concat().into()

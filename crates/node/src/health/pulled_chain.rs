@@ -9,13 +9,14 @@ use futures::future::join_all;
 use std::collections::BTreeSet;
 
 impl PeerMonitor {
-    /// Returns the blocks in the history of `pulled` that a voter may have refused.
+    /// Returns the blocks in the history of `pulled` that a voter may have rejected.
     pub(crate) async fn disputed_blocks(&self, pulled: &Store) -> BTreeSet<u64> {
         let raft = self.raft.borrow().clone();
         let view = raft.view();
         let others = view.voters().filter(|id| node_number(*id) != node_number(raft.id));
-        let ask = |id| async move { Some((id, self.last_common_block(id, pulled).await?)) };
-        let common = join_all(others.map(ask)).await.into_iter().flatten().collect();
+        let find_common_block =
+            |id| async move { Some((id, self.last_common_block(id, pulled).await?)) };
+        let common = join_all(others.map(find_common_block)).await.into_iter().flatten().collect();
         let mut disputed = disputed_blocks(&view, &common, pulled.head_number());
         // This member already counts towards the majority of a block that it has.
         disputed.retain(|number| {
@@ -31,7 +32,8 @@ impl PeerMonitor {
         self.update(|table| table.comparison.refute(donor, number, index));
     }
 
-    /// Returns this member's head if `donor` has it, or had it at the same log index.
+    /// Returns the hash of this member's head block if `donor` has it, or had it at the same log
+    /// index.
     pub(crate) async fn confirmed_head(&self, donor: NodeId) -> Option<B256> {
         let point = self.point();
         let (_, details) = self.probe(donor, Probe::at(&point)).await.ok()?;

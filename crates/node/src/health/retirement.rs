@@ -4,7 +4,7 @@ use super::faults::{Fault, Faults};
 use blockraft_storage::Store;
 use std::time::Duration;
 
-/// Pause between two checks.
+/// Interval between checks of whether the chain can be retired.
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// Returns whether the chain can be retired. Otherwise the obstacle is reported as a fault.
@@ -18,9 +18,9 @@ pub(crate) async fn is_possible(store: &Store, faults: &Faults, cause: &str) -> 
         Ok(Err(error)) => error.without_directories().to_string(),
         Err(error) => error.to_string(),
     };
-    let text = obstacle_text(cause, &obstacle);
-    if faults.set(Fault::Retirement, Some(text.clone())) {
-        tracing::error!("{text}");
+    let message = obstacle_text(cause, &obstacle);
+    if faults.set(Fault::Retirement, Some(message.clone())) {
+        tracing::error!("{message}");
     }
     false
 }
@@ -32,7 +32,7 @@ pub(crate) async fn wait_until_possible(store: &Store, faults: &Faults, cause: &
     }
 }
 
-/// Returns the fault of a member that must retire its chain and cannot.
+/// Returns the fault message of a member that must retire its chain and cannot.
 pub(crate) fn obstacle_text(cause: &str, obstacle: &str) -> String {
     format!(
         "{cause}. This member cannot set its chain aside: {obstacle}. It rejoins once there is room: `blockraft db retired` \

@@ -7,139 +7,35 @@
 //! response is valid for three seconds; the first one after a longer gap sets the position that the
 //! member must reach to be in sync again.
 
-use super::{faults::Faults, monitor::PeerMonitor, peer_table::PeerTable};
+use super::{
+    faults::Faults,
+    monitor::PeerMonitor,
+    peer_table::PeerTable,
+    sync_state::{ANSWER_VALID, Answer, Position, SyncState},
+};
 use crate::chain::Chain;
 use blockraft_api::{ClusterStatus, FollowStatus, MemberStatus, Role, SyncRange};
-use blockraft_membership::ChainPoint;
 use blockraft_primitives::{NodeId, node_number};
 use blockraft_raft::RaftStatus;
 use blockraft_replica::Origin;
-use blockraft_storage::Store;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::{sync::watch, time::Instant};
 
-/// How long a response stays valid, and how long an in-sync member may take to reach its position.
-/// It exceeds the delay of an election or a slow disk.
-pub(super) const ANSWER_VALID: Duration = Duration::from_secs(3);
-/// Blocks that may be on their way to a member that has all it needed.
-const NEAR_BLOCK_COUNT: u64 = 8;
-
-/// A member's progress in the log and the chain.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Position {
-    /// Last log entry that it has applied.
-    index: u64,
-    /// The number of the member's last block.
-    block: u64,
-}
-
-impl Position {
-    /// Returns the position that a store is at.
-    pub(super) fn of(store: &Store) -> Self {
-        let index = store.applied().position.map_or(0, |position| position.index);
-        Self { index, block: store.head_number() }
-    }
-}
-
-impl From<ChainPoint> for Position {
-    fn from(point: ChainPoint) -> Self {
-        Self { index: point.index, block: point.number }
-    }
-}
-
-/// The position of a leader that a majority has confirmed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Answer {
-    pub(super) leader: NodeId,
-    pub(super) asked_at: Instant,
-    pub(super) position: Position,
-}
-
-/// Whether this member is in sync, from the responses so far.
-#[derive(Debug, Default)]
-pub(super) struct SyncState {
-    leader: Option<NodeId>,
-    /// The index that was applied here when the leader changed. A leader below it lacks entries
-    /// that this member has applied.
-    floor: u64,
-    last: Option<Answer>,
-    /// The first answer that names something that this member does not have yet.
-    ahead: Option<Answer>,
-    /// Where this member was when it fell behind, and what it has to reach; `None` while it is in
-    /// sync.
-    behind: Option<(Position, Position)>,
-}
-
 impl SyncState {
-    /// Records a change of leader while this member is at `own`.
-    pub(super) fn follow(&mut self, leader: Option<NodeId>, own: Position) {
-        (self.leader, self.floor) = (leader, own.index);
-    }
-
-    /// Returns whether the current leader's last answer is valid, and this member has caught up
-    /// with it.
-    pub(super) fn is_in_sync(&self, now: Instant) -> bool {
-        self.behind.is_none()
-            && self.valid(now).is_some_and(|last| Some(last.leader) == self.leader)
-    }
-
-    /// Records an answer, unless it is from another member than the leader, below the floor, or
-    /// older than the last one.
-    pub(super) fn add_answer(&mut self, answer: Answer, own: Position) {
-        if self.leader != Some(answer.leader)
-            || answer.position.index < self.floor
-            || self.last.is_some_and(|last| last.asked_at > answer.asked_at)
-        {
-            return;
-        }
-        let is_late = |before: Answer| answer.asked_at - before.asked_at > ANSWER_VALID;
-        self.ahead = self.ahead.filter(|ahead| own.index < ahead.position.index);
-        if self.last.is_none_or(is_late)
-            || (self.behind.is_none() && self.ahead.is_some_and(is_late))
-        {
-            self.behind = Some((own, answer.position));
-        }
-        if own.index < answer.position.index {
-            self.ahead.get_or_insert(answer);
-        }
-        self.last = Some(answer);
-        if let Some((_, needed)) = self.behind
-            && own.index >= needed.index
-            && own.block + NEAR_BLOCK_COUNT >= answer.position.block
-        {
-            (self.behind, self.ahead) = (None, None);
-        }
-    }
-
-    /// The last answer, while it counts.
-    fn valid(&self, now: Instant) -> Option<Answer> {
-        self.last.filter(|answer| now - answer.asked_at <= ANSWER_VALID)
-    }
-
-    fn syncing(&self, now: Instant, own: Position) -> Option<SyncRange> {
-        let started = match (self.behind, self.valid(now)) {
-            (Some((started, _)), _) => started,
-            (None, None) => own,
-            (None, Some(_)) => return None,
-        };
-        let highest = self.last.map_or(0, |answer| answer.position.block);
-        Some(SyncRange { starting_block: started.block, highest_block: highest.max(own.block) })
-    }
-
-    fn status(&self, raft: &RaftStatus, now: Instant, own: Position) -> ClusterStatus {
+    fn status(&self, raft: &RaftStatus, now: Instant, local: Position) -> ClusterStatus {
         let valid = self.valid(now);
         let mut status = cluster_status(raft);
-        // A leader may still answer the probes of a removed member. Other checks refuse that
+        // A leader may still respond to the probes of a removed member. Other checks refuse that
         // member.
-        let answers = |id: &NodeId| valid.is_some_and(|answer| answer.leader == *id);
-        let leader = raft.leader.filter(|id| !raft.is_cut_off && answers(id));
+        let has_responded = |id: &NodeId| valid.is_some_and(|response| response.leader == *id);
+        let leader = raft.leader.filter(|id| !raft.is_cut_off && has_responded(id));
         status.leader = leader.map(node_number);
         if status.leader.is_none() && status.role == Role::Leader {
             // No majority has confirmed it.
             status.role = Role::Candidate;
         }
-        status.syncing = self.syncing(now, own);
-        status.valid_until = valid.map(|answer| answer.asked_at + ANSWER_VALID);
+        status.syncing = self.syncing(now, local);
+        status.valid_until = valid.map(|response| response.asked_at + ANSWER_VALID);
         status
     }
 }
@@ -147,27 +43,29 @@ impl SyncState {
 impl PeerTable {
     /// Returns this member's status, without the faults that other tasks report. While no leader is
     /// known, a refused peer is named as the fault, because it is the likely cause.
-    fn readiness(&self, raft: &RaftStatus, now: Instant, own: Position) -> ClusterStatus {
-        let mut status = self.sync.status(raft, now, own);
+    fn readiness(&self, raft: &RaftStatus, now: Instant, local: Position) -> ClusterStatus {
+        let mut status = self.sync.status(raft, now, local);
         status.fault = status.leader.is_none().then(|| self.refusal()).flatten();
         status
     }
 }
 
-/// The task that publishes the status.
+/// The task that publishes this member's readiness and its view of the cluster.
 pub(crate) struct StatusTask {
     pub(crate) chain: Arc<Chain>,
     pub(crate) faults: Faults,
     pub(crate) monitor: Arc<PeerMonitor>,
     pub(crate) published: watch::Sender<ClusterStatus>,
-    /// The time by which a followed chain may be ahead while this member is ready.
+    /// The maximum lag behind a followed chain at which this member is still ready.
     pub(crate) follow_lag_max: Duration,
-    /// Whether this node would found a cluster on an empty directory without asking another node.
+    /// Whether this node would bootstrap a cluster on an empty directory without querying another
+    /// node.
     pub(crate) founds_unasked: bool,
 }
 
 impl StatusTask {
-    /// The status before any member was asked: no leader is known, and blocks may be missing.
+    /// Creates the status channel. In its initial value no leader is known, and blocks may be
+    /// missing.
     pub(crate) fn channel() -> (watch::Sender<ClusterStatus>, watch::Receiver<ClusterStatus>) {
         let syncing = Some(SyncRange::default());
         watch::channel(ClusterStatus { syncing, ..ClusterStatus::default() })
@@ -201,8 +99,8 @@ impl StatusTask {
     fn publish(&self, raft: &RaftStatus) {
         // The table is read before the faults, so that this member is never in sync with a head
         // whose difference is unreported.
-        let own = Position::of(&self.chain.store);
-        let mut status = self.monitor.table().readiness(raft, Instant::now(), own);
+        let local = Position::of(&self.chain.store);
+        let mut status = self.monitor.table().readiness(raft, Instant::now(), local);
         let stall = || raft.stall.map(|stall| stall.to_string());
         let fault = self.faults.first().or_else(stall).or_else(|| missing_vote(raft));
         status.fault = fault.or(status.fault);
@@ -221,22 +119,23 @@ impl StatusTask {
             let highest_block = self.chain.store.head_number();
             status.syncing.get_or_insert(SyncRange { starting_block: 0, highest_block });
         }
-        let (before, now) = (self.published.borrow().unready_reasons(), status.unready_reasons());
+        let previous_reasons = self.published.borrow().unready_reasons();
+        let current_reasons = status.unready_reasons();
         let block = self.chain.store.head().number;
-        if before.is_empty() && !now.is_empty() {
-            tracing::info!(block, reasons = ?now, "this node is not ready for clients; check it with `blockraft status` if this persists");
-        } else if now.is_empty() && !before.is_empty() {
+        if previous_reasons.is_empty() && !current_reasons.is_empty() {
+            tracing::info!(block, reasons = ?current_reasons, "this node is not ready for clients; check it with `blockraft status` if this persists");
+        } else if current_reasons.is_empty() && !previous_reasons.is_empty() {
             tracing::info!(block, "this node is ready for clients");
         }
-        let flag = |is_so: bool| f64::from(u8::from(is_so));
+        let flag = |value: bool| f64::from(u8::from(value));
         metrics::gauge!("blockraft_raft_has_leader").set(flag(status.leader.is_some()));
         metrics::gauge!("blockraft_raft_is_leader")
             .set(flag(status.leader == Some(status.node_id)));
         self.published.send_replace(status);
     }
 
-    /// Returns the state of following with this member's verdict on the lag, and records its
-    /// metrics.
+    /// Returns the status of following an upstream chain with this member's verdict on the lag, and
+    /// records its metrics.
     fn follow_status(&self) -> Option<FollowStatus> {
         let up = || metrics::gauge!("blockraft_follow_upstream_up");
         let lag = || metrics::gauge!("blockraft_follow_lag_blocks");
@@ -261,7 +160,8 @@ impl StatusTask {
     }
 }
 
-/// Returns the warning for a sole founder whose cluster has gained other members.
+/// Returns the warning for a node that is the only one in its `--members`, if its cluster has
+/// gained other members.
 fn founding_warning(status: &ClusterStatus) -> Option<String> {
     status.members.iter().any(|member| member.id != status.node_id).then(|| {
         format!(
@@ -272,9 +172,9 @@ fn founding_warning(status: &ClusterStatus) -> Option<String> {
     })
 }
 
-/// Returns the fault of a voter that has lost its log, while its former id still holds its vote. An
-/// operator who waits for readiness before stopping the next member would otherwise lose the
-/// majority.
+/// Returns the fault message of a voter that has lost its log, while its former id still holds its
+/// vote. An operator who waits for readiness before stopping the next member would otherwise lose
+/// the majority.
 fn missing_vote(raft: &RaftStatus) -> Option<String> {
     let mut voters = raft.members.iter().filter(|member| member.voter);
     voters
@@ -284,14 +184,14 @@ fn missing_vote(raft: &RaftStatus) -> Option<String> {
 
 /// Records how far this member is behind its leader, and, if it leads, the others behind it. A
 /// series cannot be removed, so that of a former follower in `peers` goes to zero.
-fn record_lag(raft: &RaftStatus, last: Option<Answer>, own: Position, peers: &mut BTreeSet<u64>) {
-    let highest = last.map_or(0, |answer| answer.position.block);
-    metrics::gauge!("blockraft_sync_lag_blocks").set(highest.saturating_sub(own.block) as f64);
+fn record_lag(raft: &RaftStatus, last: Option<Answer>, local: Position, peers: &mut BTreeSet<u64>) {
+    let highest = last.map_or(0, |response| response.position.block);
+    metrics::gauge!("blockraft_sync_lag_blocks").set(highest.saturating_sub(local.block) as f64);
     let members = if raft.is_leader() { &raft.members[..] } else { &[] };
     peers.extend(members.iter().map(|member| node_number(member.id)));
     for peer in peers.iter() {
-        let of_peer = members.iter().filter(|member| node_number(member.id) == *peer);
-        let matched = of_peer.map(|member| member.matched_index.unwrap_or(0)).max();
+        let peer_ids = members.iter().filter(|member| node_number(member.id) == *peer);
+        let matched = peer_ids.map(|member| member.matched_index.unwrap_or(0)).max();
         let last = raft.last_log_index.unwrap_or(0);
         let lag = matched.map_or(0, |matched| last.saturating_sub(matched));
         metrics::gauge!("blockraft_raft_peer_lag_entries", "peer" => peer.to_string())
@@ -334,16 +234,16 @@ pub(crate) fn cluster_status(raft: &RaftStatus) -> ClusterStatus {
 }
 
 fn transfer(id: NodeId, status: blockraft_raft::TransferStatus) -> blockraft_api::Transfer {
-    let listed = blockraft_api::Transfer { id: node_number(id), ..Default::default() };
+    let base = blockraft_api::Transfer { id: node_number(id), ..Default::default() };
     match status {
         blockraft_raft::TransferStatus::Running { percent, seconds_left } => {
-            blockraft_api::Transfer { percent, seconds_left, ..listed }
+            blockraft_api::Transfer { percent, seconds_left, ..base }
         }
         blockraft_raft::TransferStatus::WaitsForSpace { percent } => {
-            blockraft_api::Transfer { percent, waits_for_space: true, ..listed }
+            blockraft_api::Transfer { percent, waits_for_space: true, ..base }
         }
         blockraft_raft::TransferStatus::NeedsUpgrade => {
-            blockraft_api::Transfer { needs_upgrade: true, ..listed }
+            blockraft_api::Transfer { needs_upgrade: true, ..base }
         }
     }
 }
@@ -366,7 +266,9 @@ mod tests {
     }
 
     fn following(leader: NodeId) -> SyncState {
-        SyncState { leader: Some(leader), ..SyncState::default() }
+        let mut sync = SyncState::default();
+        sync.follow(Some(leader), Position::default());
+        sync
     }
 
     fn at(index: u64, block: u64) -> Position {
@@ -375,8 +277,12 @@ mod tests {
 
     /// Returns the published status of a member at `own`: its leader and, if it is syncing, its
     /// starting and highest blocks.
-    fn seen(sync: &SyncState, now: Instant, own: Position) -> (Option<NodeId>, Option<(u64, u64)>) {
-        let status = sync.status(&raft(Some(2)), now, own);
+    fn seen(
+        sync: &SyncState,
+        now: Instant,
+        local: Position,
+    ) -> (Option<NodeId>, Option<(u64, u64)>) {
+        let status = sync.status(&raft(Some(2)), now, local);
         let syncing = status.syncing.map(|s| (s.starting_block, s.highest_block));
         assert_eq!(
             status.unready_reasons().is_empty(),
@@ -391,17 +297,17 @@ mod tests {
         let start = Instant::now();
         assert_eq!(seen(&sync, start, at(10, 5)), (None, Some((5, 5))));
 
-        let answer = |ms, index, block| Answer {
+        let response = |ms, index, block| Answer {
             leader: 2,
             asked_at: start + Duration::from_millis(ms),
             position: at(index, block),
         };
-        sync.add_answer(answer(0, 500, 249), at(10, 5));
+        sync.add_answer(response(0, 500, 249), at(10, 5));
         assert_eq!(seen(&sync, start, at(10, 5)), (Some(2), Some((5, 249))));
-        // It has all of that, but the chain went on meanwhile.
-        sync.add_answer(answer(50, 530, 264), at(500, 249));
+        // The member has reached that position, but the chain has advanced meanwhile.
+        sync.add_answer(response(50, 530, 264), at(500, 249));
         assert_eq!(seen(&sync, start, at(500, 249)), (Some(2), Some((5, 264))));
-        sync.add_answer(answer(100, 540, 269), at(530, 264));
+        sync.add_answer(response(100, 540, 269), at(530, 264));
         assert_eq!(seen(&sync, start, at(530, 264)), (Some(2), None));
     }
 
@@ -410,22 +316,22 @@ mod tests {
         let mut sync = following(2);
         let start = Instant::now();
         // Always two seconds behind a chain with a block a second, then slower than that.
-        let answer = |second, block| Answer {
+        let response = |second, block| Answer {
             leader: 2,
             asked_at: start + Duration::from_secs(second),
             position: at(block, block),
         };
-        sync.add_answer(answer(0, 10), at(10, 10));
+        sync.add_answer(response(0, 10), at(10, 10));
         for second in 1..20 {
-            let own = at(8 + second, 8 + second);
-            sync.add_answer(answer(second, 10 + second), own);
-            assert_eq!(seen(&sync, start, own), (Some(2), None));
+            let local = at(8 + second, 8 + second);
+            sync.add_answer(response(second, 10 + second), local);
+            assert_eq!(seen(&sync, start, local), (Some(2), None));
         }
         for second in 20..23 {
-            sync.add_answer(answer(second, 10 + second), at(27, 27));
+            sync.add_answer(response(second, 10 + second), at(27, 27));
         }
         assert_eq!(seen(&sync, start, at(27, 27)), (Some(2), None));
-        sync.add_answer(answer(23, 33), at(27, 27));
+        sync.add_answer(response(23, 33), at(27, 27));
         assert_eq!(seen(&sync, start, at(27, 27)), (Some(2), Some((27, 33))));
     }
 
@@ -433,12 +339,12 @@ mod tests {
     fn follower_reports_syncing_once_its_last_response_from_the_leader_is_too_old() {
         let mut sync = following(2);
         let start = Instant::now();
-        let answer = |seconds, index, block| Answer {
+        let response = |seconds, index, block| Answer {
             leader: 2,
             asked_at: start + Duration::from_secs(seconds),
             position: at(index, block),
         };
-        sync.add_answer(answer(0, 10, 5), at(10, 5));
+        sync.add_answer(response(0, 10, 5), at(10, 5));
         assert_eq!(seen(&sync, start + ANSWER_VALID, at(10, 5)), (Some(2), None));
         let woken = start + Duration::from_secs(60);
         assert_eq!(seen(&sync, woken, at(10, 5)), (None, Some((5, 5))));
@@ -446,29 +352,29 @@ mod tests {
         let stale = published.at(woken, 5);
         assert_eq!((stale.leader, stale.syncing.is_some()), (None, true));
 
-        sync.add_answer(answer(60, 900, 244), at(10, 5));
+        sync.add_answer(response(60, 900, 244), at(10, 5));
         assert_eq!(seen(&sync, woken, at(10, 5)), (Some(2), Some((5, 244))));
-        sync.add_answer(answer(61, 910, 245), at(910, 245));
+        sync.add_answer(response(61, 910, 245), at(910, 245));
         assert_eq!(seen(&sync, woken, at(910, 245)), (Some(2), None));
     }
 
     #[test]
     fn sync_check_requires_a_recent_response_from_an_up_to_date_leader() {
         let start = Instant::now();
-        let answer = |leader, ms, index| Answer {
+        let response = |leader, ms, index| Answer {
             leader,
             asked_at: start + Duration::from_millis(ms),
             position: at(index, 5),
         };
         for (claim, next, counts) in [
-            ("the leader", answer(2, 20, 10), true),
-            ("another member", answer(3, 20, 10), false),
-            ("a leader that lacks applied entries", answer(2, 20, 9), false),
-            ("a response that was overtaken", answer(2, 5, 10), false),
+            ("the leader", response(2, 20, 10), true),
+            ("another member", response(3, 20, 10), false),
+            ("a leader that lacks applied entries", response(2, 20, 9), false),
+            ("a response that was overtaken", response(2, 5, 10), false),
         ] {
             let mut sync = SyncState::default();
             sync.follow(Some(2), at(10, 5));
-            sync.add_answer(answer(2, 10, 10), at(10, 5));
+            sync.add_answer(response(2, 10, 10), at(10, 5));
             sync.add_answer(next, at(10, 5));
             assert_eq!(sync.last == Some(next), counts, "{claim}");
         }
@@ -478,11 +384,12 @@ mod tests {
     fn readiness_check_blames_an_incompatible_peer_only_while_no_leader_responds() {
         let mut table = PeerTable { sync: following(2), ..PeerTable::default() };
         table.row(3).program = Some(crate::health::peer_table::Program::Unsupported);
-        let asked_at = Instant::now();
+        let requested_at = Instant::now();
         let position = at(10, 5);
-        let fault = |table: &PeerTable| table.readiness(&raft(Some(2)), asked_at, position).fault;
+        let fault =
+            |table: &PeerTable| table.readiness(&raft(Some(2)), requested_at, position).fault;
         assert!(fault(&table).unwrap().starts_with("node 3 runs a release before 0.2.0"));
-        table.sync.add_answer(Answer { leader: 2, asked_at, position }, position);
+        table.sync.add_answer(Answer { leader: 2, asked_at: requested_at, position }, position);
         assert_eq!(fault(&table), None);
     }
 
@@ -511,12 +418,15 @@ mod tests {
     #[test]
     fn status_omits_a_leader_that_has_not_responded_yet() {
         let mut sync = following(3);
-        let asked_at = Instant::now();
-        sync.add_answer(Answer { leader: 3, asked_at, position: at(10, 5) }, at(10, 5));
-        assert_eq!(seen(&sync, asked_at, at(10, 5)), (None, None));
-        // Nor is this member, before a majority has confirmed it.
+        let requested_at = Instant::now();
+        sync.add_answer(
+            Answer { leader: 3, asked_at: requested_at, position: at(10, 5) },
+            at(10, 5),
+        );
+        assert_eq!(seen(&sync, requested_at, at(10, 5)), (None, None));
+        // Nor is this member reported as the leader before a majority has confirmed it.
         let elected = RaftStatus { role: blockraft_raft::Role::Leader, ..raft(Some(1)) };
-        let status = sync.status(&elected, asked_at, at(10, 5));
+        let status = sync.status(&elected, requested_at, at(10, 5));
         assert_eq!((status.leader, status.role), (None, Role::Candidate));
     }
 }

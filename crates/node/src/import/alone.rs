@@ -1,4 +1,4 @@
-//! Single transactions: what the public state tests run.
+//! Executes a single transaction outside a block, for the public state tests.
 
 use super::ImportError;
 use crate::sharing::senders::recover_block;

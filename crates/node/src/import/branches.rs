@@ -20,8 +20,8 @@ pub(super) struct SideBlock {
 
 impl SideBlock {
     pub(super) fn new(tip: Tip, committed: CommittedBlock) -> Self {
-        let index = Arc::new(DiffIndex::new(&committed.diff));
-        Self { tip, committed, index }
+        let diff_index = Arc::new(DiffIndex::new(&committed.diff));
+        Self { tip, committed, index: diff_index }
     }
 
     fn parent(&self) -> B256 {
@@ -29,7 +29,7 @@ impl SideBlock {
     }
 }
 
-/// The side blocks. Beyond a limit, the oldest are evicted.
+/// The valid non-canonical blocks of an import, by hash. Beyond a limit, the oldest are evicted.
 #[derive(Debug, Default)]
 pub(super) struct SideBlocks {
     blocks: B256Map<Arc<SideBlock>>,
@@ -57,23 +57,24 @@ impl SideBlocks {
 
     /// Removes a block, because it became canonical or was evicted.
     pub(super) fn remove(&mut self, hash: &B256) {
-        if let Some(gone) = self.blocks.remove(hash) {
+        if let Some(removed) = self.blocks.remove(hash) {
             self.order.retain(|known| known != hash);
-            self.keys -= gone.committed.diff.key_count();
+            self.keys -= removed.committed.diff.key_count();
         }
     }
 
     /// Returns the branch from the canonical chain to the block with this hash.
     pub(super) fn branch(&self, store: &Store, hash: B256) -> Result<Branch, ImportError> {
         let mut blocks = Vec::new();
-        let mut at = hash;
+        let mut current = hash;
         loop {
-            if let Some(number) = store.number_of(&at)? {
+            if let Some(number) = store.number_of(&current)? {
                 blocks.reverse();
                 return Ok(Branch { ancestor: number, blocks });
             }
-            let block = self.blocks.get(&at).ok_or(ImportError::UnknownParent { parent: hash })?;
-            at = block.parent();
+            let block =
+                self.blocks.get(&current).ok_or(ImportError::UnknownParent { parent: hash })?;
+            current = block.parent();
             blocks.push(block.clone());
         }
     }
@@ -82,7 +83,7 @@ impl SideBlocks {
 /// A sequence of side blocks, each the child of the previous one.
 #[derive(Debug)]
 pub(super) struct Branch {
-    /// The block of the chain that the first builds on.
+    /// The number of the canonical block that the first side block builds on.
     pub(super) ancestor: u64,
     /// The blocks, oldest first.
     pub(super) blocks: Vec<Arc<SideBlock>>,

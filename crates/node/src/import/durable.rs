@@ -9,11 +9,11 @@ mod variants;
 use super::{
     ImportError, ImportStages,
     branches::{Branch, SideBlock, SideBlocks},
-    prepare::PreparedBlock,
+    prepare::{PreparedBlock, VerifiedBlock},
     rules::{ChainRules, Tip},
     settings,
     shares::Workers,
-    verify::{VerifiedBlock, check_state, execute, needs_trie, trie_error},
+    verify::{check_state, execute, needs_trie, trie_error},
 };
 use crate::chain::{
     read_only::is_read_only,
@@ -31,7 +31,7 @@ use blockraft_trie::StateTrie;
 use blockraft_validation::{Ancestor, OMMER_DEPTH_MAX};
 use std::sync::Arc;
 
-/// The chain of a data directory during an import.
+/// Validates external blocks and applies them to the chain of a data directory.
 #[derive(Debug)]
 pub struct StoredChain {
     store: Store,
@@ -46,10 +46,10 @@ pub struct StoredChain {
     /// The trie at the tip of the most recently extended side branch. It is dropped when the head
     /// moves, because its stubs refer to the head's state.
     branch: Option<(B256, StateTrie)>,
-    /// The time that was spent on blocks so far.
+    /// The time spent on execution and state roots so far.
     stages: ImportStages,
-    /// The settings of the chain file, until the directory has the last foreign block and can store
-    /// them.
+    /// The settings of the chain file, which are stored only once the directory has the block at
+    /// which the chain was taken over.
     pending_settings: Option<SettingsRecord>,
 }
 
@@ -75,48 +75,48 @@ impl StoredChain {
         workers: Workers,
         trie_memory_bytes: Option<usize>,
     ) -> Result<Self, ImportError> {
-        // Block 0 may be identical although the fork schedules differ.
+        // Block 0 may be identical although the hardfork schedules differ.
         let rules = |genesis: &ClusterGenesis| {
             let mut config = genesis.genesis.config.clone();
             // Two files may write the same options in different ways.
             config.extra_fields.remove("blockraft");
-            // Earlier releases did not read the block times of a signers' chain.
+            // Earlier releases did not read the block times of a proof-of-authority chain.
             let options = genesis.options.clone();
             (config, ClusterOptions { block_time_ms: 0, empty_block_time_ms: 0, ..options })
         };
         if rules(&store.genesis()) != rules(genesis) {
             return Err(ImportError::OtherRules);
         }
-        let cluster = genesis.genesis.config.extra_fields.contains_key("blockraft");
-        let is_of_cluster = cluster
+        let has_cluster_config = genesis.genesis.config.extra_fields.contains_key("blockraft");
+        let is_cluster_chain = has_cluster_config
             || genesis.spec.signers().is_some()
             || !store.settings().record().source.is_unrecorded();
-        if is_of_cluster && store.applied().position.is_some() && !is_read_only(&store) {
+        if is_cluster_chain && store.applied().position.is_some() && !is_read_only(&store) {
             return Err(ImportError::ClusterChain);
         }
         let rules = ChainRules::with_settings(genesis, Some(store.settings()))?;
         let trie_memory_bytes = trie_memory_bytes.unwrap_or_else(trie::default_memory_bytes);
-        let (trie, maintenance) = trie::open(&store, trie_memory_bytes).map_err(Box::new)?;
+        let (trie, trie_maintenance) = trie::open(&store, trie_memory_bytes).map_err(Box::new)?;
         let number = store.head().number;
         let total_difficulty = total_difficulty(&store, &rules, number)?;
         let head = tip_at(&store, &rules, number, total_difficulty)?;
-        let side = SideBlocks::default();
+        let side_blocks = SideBlocks::default();
         Ok(Self {
             store,
             rules,
             workers,
             head,
             trie: Some(trie),
-            maintenance,
+            maintenance: trie_maintenance,
             trie_memory_bytes,
-            side,
+            side: side_blocks,
             branch: None,
             stages: ImportStages::default(),
             pending_settings: None,
         })
     }
 
-    /// Validates the following blocks by the settings of a chain file.
+    /// Adopts the settings of a chain file, under which all later blocks are validated.
     pub(super) fn adopt_settings(&mut self, record: SettingsRecord) -> Result<(), ImportError> {
         let settings = Arc::new(settings::merge(&self.store, record)?);
         self.pending_settings = Some(settings.record().clone());
@@ -152,12 +152,12 @@ impl StoredChain {
         &self.store
     }
 
-    /// The time that execution and hashing took so far.
+    /// Returns the time spent on execution and state roots so far.
     pub(super) fn stages(&self) -> ImportStages {
         self.stages
     }
 
-    /// The last block of the best branch.
+    /// Returns the header of the best branch's last block.
     pub fn head(&self) -> &Sealed<Header> {
         &self.head.header
     }
@@ -171,7 +171,8 @@ impl StoredChain {
         Ok(hash)
     }
 
-    /// As [`Self::import`]. `next` is the block that comes after it.
+    /// Imports an already decoded block, like [`Self::import`]. `next` is the file's following
+    /// block, which may be executed early.
     pub(super) fn import_prepared(
         &mut self,
         block: PreparedBlock,
@@ -215,22 +216,22 @@ impl StoredChain {
         let ancestor = self.head.header.number;
         let base = self.store.view(ancestor)?;
         let verified = block.executed.take().unwrap_or_else(|| {
-            execute(rules, &self.head, block, (&base, Some(&mut trie)), workers)
+            execute(rules, &self.head, block, &base, Some(&mut trie), workers)
         })?;
         self.stages.execute += verified.took;
         let tip = self.tip_of(&self.head, &verified, block)?;
         let block = committed(verified, block);
-        let mut hash = || check_state(rules, &tip.header, &block.diff, &mut trie);
+        let mut verify_state = || check_state(rules, &tip.header, &block.diff, &mut trie);
         let execute_child = |child: &mut PreparedBlock| {
             let blocks = vec![Arc::new(SideBlock::new(tip.clone(), block.clone()))];
             let state = Branch { ancestor, blocks }.state(base);
-            child.executed = Some(execute(rules, &tip, child, (&state, None), workers));
+            child.executed = Some(execute(rules, &tip, child, &state, None, workers));
         };
         let child = next.filter(|next| next.header.parent_hash == tip.header.hash());
         let child = child.filter(|child| workers.threads > 1 && !needs_trie(rules.spec(), child));
         self.stages.hash += match child {
-            Some(child) => rayon::join(hash, || execute_child(child)).0,
-            None => hash(),
+            Some(child) => rayon::join(verify_state, || execute_child(child)).0,
+            None => verify_state(),
         }?;
         self.head = tip;
         self.apply(block);
@@ -251,18 +252,18 @@ impl StoredChain {
             _ => self.trie_of(&branch)?,
         };
         let state = branch.state(self.store.view(branch.ancestor)?);
-        let on = (&state as _, Some(&mut trie));
-        let verified = execute(&self.rules, &parent_tip, &mut block, on, self.workers)?;
+        let verified =
+            execute(&self.rules, &parent_tip, &mut block, &state, Some(&mut trie), self.workers)?;
         self.stages.execute += verified.took;
         self.stages.hash +=
             check_state(&self.rules, &verified.header, &verified.executed.diff, &mut trie)?;
         let tip = self.tip_of(&parent_tip, &verified, &block)?;
-        let side = SideBlock::new(tip, committed(verified, &block));
-        if self.rules.prefers(&side.tip, &self.head) {
-            return self.switch(branch, side, trie);
+        let side_block = SideBlock::new(tip, committed(verified, &block));
+        if self.rules.prefers(&side_block.tip, &self.head) {
+            return self.switch(branch, side_block, trie);
         }
-        self.branch = Some((side.tip.header.hash(), trie));
-        self.side.insert(side);
+        self.branch = Some((side_block.tip.header.hash(), trie));
+        self.side.insert(side_block);
         Ok(())
     }
 
@@ -282,9 +283,9 @@ impl StoredChain {
             "reorganising the imported chain onto a better branch"
         );
         self.flush()?;
-        let left = self.leave(to)?;
+        let unwound = self.leave(to)?;
         self.store.unwind(to, AppliedStep::blank(self.store.applied()))?;
-        left.into_iter().for_each(|block| self.side.insert(block));
+        unwound.into_iter().for_each(|block| self.side.insert(block));
         for block in &branch.blocks {
             self.side.remove(&block.tip.header.hash());
             self.apply(block.committed.clone());
@@ -294,25 +295,25 @@ impl StoredChain {
         self.put_trie(trie)
     }
 
-    /// The blocks above `to` as side blocks.
+    /// Returns the canonical blocks above `to` as side blocks, before they are unwound.
     fn leave(&self, to: u64) -> Result<Vec<SideBlock>, ImportError> {
         let mut tip = self.tip_of_ancestor(to)?;
-        let mut left = Vec::new();
+        let mut unwound = Vec::new();
         for number in to + 1..=self.head.header.number {
             let block = self.store.block(number)?.ok_or(StateError::UnknownBlock(number))?;
             tip = self.rules.extend(&tip, block.header.clone(), &block.ommers);
             let diff = values_at(&self.store.view(number)?, &self.store.reverse_diff(number)?)?;
             let access_list = self.store.access_list(number)?;
             let committed = CommittedBlock { block, diff: Arc::new(diff), access_list };
-            left.push(SideBlock::new(tip.clone(), committed));
+            unwound.push(SideBlock::new(tip.clone(), committed));
         }
-        Ok(left)
+        Ok(unwound)
     }
 
     fn check_depth(&self, ancestor: u64) -> Result<(), ImportError> {
         let head = self.head.header.number;
-        let reach = head.saturating_sub(IMPORT_REORG_BLOCK_COUNT_MAX);
-        let oldest = self.store.oldest_state().max(reach);
+        let reorg_floor = head.saturating_sub(IMPORT_REORG_BLOCK_COUNT_MAX);
+        let oldest = self.store.oldest_state().max(reorg_floor);
         if ancestor < oldest {
             return Err(ImportError::TooDeep { ancestor, head, oldest });
         }
@@ -346,13 +347,14 @@ impl StoredChain {
                 self.flush()?;
                 let opened = trie::open(&self.store, self.trie_memory_bytes);
                 let (trie, maintenance) = opened.map_err(Box::new)?;
-                (self.maintenance, self.branch) = (maintenance, None);
+                self.maintenance = maintenance;
+                self.branch = None;
                 Ok(trie)
             }
         }
     }
 
-    /// Keeps the trie of a new head, within its memory limit.
+    /// Stores the trie of a new head, after evicting nodes beyond its memory limit.
     fn put_trie(&mut self, mut trie: StateTrie) -> Result<(), ImportError> {
         self.branch = None;
         let block = (self.head.header.number, self.head.header.hash());
@@ -421,7 +423,7 @@ fn committed(verified: VerifiedBlock, block: &PreparedBlock) -> CommittedBlock {
     CommittedBlock { block: Arc::new(block), diff: Arc::new(executed.diff), access_list }
 }
 
-/// The sum of the difficulties up to a block. From the merge on they are zero.
+/// Returns the sum of the difficulties up to a block. From the merge on they are zero.
 fn total_difficulty(store: &Store, rules: &ChainRules, number: u64) -> Result<U256, ImportError> {
     let merged_from_genesis = rules.spec().is_paris_active_at_block(0);
     let genesis = store.genesis();
@@ -440,7 +442,7 @@ fn total_difficulty(store: &Store, rules: &ChainRules, number: u64) -> Result<U2
     Ok(sum)
 }
 
-/// A block of the chain as the end of a branch.
+/// Returns the branch tip for the canonical block with this number.
 fn tip_at(
     store: &Store,
     rules: &ChainRules,

@@ -1,10 +1,10 @@
 //! era1 files: e2store records with snappy-framed headers, bodies and receipts, and an accumulator.
 //!
 //! A record is `type (2), length (4, little-endian), 0 (2), data`. An era1 is a version record,
-//! four records a block, the accumulator over all its blocks, and an index; other records may lie
+//! four records per block, the accumulator over all its blocks, and an index; other records may lie
 //! between.
 
-use super::source::{CountingReader, RawBlock, SourceError, check_length};
+use super::record_reader::{CountingReader, RawBlock, SourceError, check_length};
 use alloy_primitives::{B256, U256, keccak256};
 use blockraft_primitives::limits::IMPORT_BLOCK_BYTES_MAX;
 use sha2::{Digest, Sha256};
@@ -40,17 +40,17 @@ struct Record {
 }
 
 impl Era1 {
-    /// The next block; `None` at the end of a whole file.
+    /// Reads the next block. Returns `None` at the end of a complete file.
     pub(super) fn read(
         &mut self,
-        bytes: &mut CountingReader<impl BufRead>,
+        reader: &mut CountingReader<impl BufRead>,
     ) -> Result<Option<RawBlock>, SourceError> {
         loop {
-            let Some(record) = record(bytes)? else {
+            let Some(record) = record(reader)? else {
                 return if self.indexed {
                     Ok(None)
                 } else {
-                    Err(SourceError::Truncated { offset: bytes.offset })
+                    Err(SourceError::Truncated { offset: reader.offset })
                 };
             };
             let problem = |problem: &str| format_error(record.offset, problem);
@@ -62,7 +62,7 @@ impl Era1 {
                 _ if !self.begun => {
                     return Err(problem("a version record is expected first"));
                 }
-                HEADER if !self.accumulated => return self.block(bytes, &record).map(Some),
+                HEADER if !self.accumulated => return self.block(reader, &record).map(Some),
                 ACCUMULATOR if !self.accumulated => self.check_accumulator(&record)?,
                 INDEX if self.accumulated && !self.indexed => self.check_index(&record)?,
                 VERSION | HEADER | BODY | RECEIPTS | TOTAL_DIFFICULTY | ACCUMULATOR | INDEX => {
@@ -75,15 +75,15 @@ impl Era1 {
 
     fn block(
         &mut self,
-        bytes: &mut CountingReader<impl BufRead>,
+        reader: &mut CountingReader<impl BufRead>,
         header: &Record,
     ) -> Result<RawBlock, SourceError> {
         if self.records.len() == BLOCK_COUNT_MAX {
             return Err(format_error(header.offset, "more than 8192 blocks"));
         }
-        let body = expect(bytes, BODY)?;
-        let receipts = expect(bytes, RECEIPTS)?;
-        let difficulty = expect(bytes, TOTAL_DIFFICULTY)?;
+        let body = expect(reader, BODY)?;
+        let receipts = expect(reader, RECEIPTS)?;
+        let difficulty = expect(reader, TOTAL_DIFFICULTY)?;
         let header_rlp = decompress(header)?;
         // Receipts are recomputed by execution, so only their integrity is checked here.
         decompress(&receipts)?;
@@ -117,14 +117,15 @@ impl Era1 {
     /// each), count (8)`.
     fn check_index(&mut self, record: &Record) -> Result<(), SourceError> {
         let words = record.data.chunks_exact(8);
-        let whole = words.remainder().is_empty();
+        let is_aligned = words.remainder().is_empty();
         let words: Vec<i64> =
             words.map(|word| i64::from_le_bytes(word.try_into().expect("8 bytes"))).collect();
-        let places = self.offsets.iter().map(|offset| *offset as i64 - record.offset as i64);
-        let fits = words.len() == self.offsets.len() + 2
+        let relative_offsets =
+            self.offsets.iter().map(|offset| *offset as i64 - record.offset as i64);
+        let matches_blocks = words.len() == self.offsets.len() + 2
             && words.last() == Some(&(self.offsets.len() as i64))
-            && places.eq(words[1..=self.offsets.len()].iter().copied());
-        if !whole || !fits {
+            && relative_offsets.eq(words[1..=self.offsets.len()].iter().copied());
+        if !is_aligned || !matches_blocks {
             return Err(format_error(record.offset, "the block index does not fit the blocks"));
         }
         self.indexed = true;
@@ -136,13 +137,13 @@ fn format_error(offset: u64, problem: impl Into<String>) -> SourceError {
     SourceError::Era { offset, problem: problem.into() }
 }
 
-fn record(bytes: &mut CountingReader<impl BufRead>) -> Result<Option<Record>, SourceError> {
-    let offset = bytes.offset;
-    if bytes.inner.fill_buf()?.is_empty() {
+fn record(reader: &mut CountingReader<impl BufRead>) -> Result<Option<Record>, SourceError> {
+    let offset = reader.offset;
+    if reader.inner.fill_buf()?.is_empty() {
         return Ok(None);
     }
     let mut head = Vec::with_capacity(8);
-    bytes.append(8, &mut head, offset)?;
+    reader.append(8, &mut head, offset)?;
     if head[6..] != [0, 0] {
         return Err(format_error(offset, "reserved bytes of a record are not zero"));
     }
@@ -150,13 +151,13 @@ fn record(bytes: &mut CountingReader<impl BufRead>) -> Result<Option<Record>, So
     let length = u32::from_le_bytes([head[2], head[3], head[4], head[5]]);
     check_length(offset, u64::from(length))?;
     let mut data = Vec::new();
-    bytes.append(u64::from(length), &mut data, offset)?;
+    reader.append(u64::from(length), &mut data, offset)?;
     Ok(Some(Record { offset, kind, data }))
 }
 
-fn expect(bytes: &mut CountingReader<impl BufRead>, kind: u16) -> Result<Record, SourceError> {
-    let offset = bytes.offset;
-    let record = record(bytes)?.ok_or(SourceError::Truncated { offset })?;
+fn expect(reader: &mut CountingReader<impl BufRead>, kind: u16) -> Result<Record, SourceError> {
+    let offset = reader.offset;
+    let record = record(reader)?.ok_or(SourceError::Truncated { offset })?;
     if record.kind != kind {
         let problem = format!("record of type {:#x}, expected {kind:#x}", record.kind);
         return Err(format_error(offset, problem));
@@ -175,7 +176,7 @@ fn decompress(record: &Record) -> Result<Vec<u8>, SourceError> {
     Ok(content)
 }
 
-/// A block's RLP from its header's and its body's, which are lists.
+/// Assembles a block's RLP from the RLP lists of its header and its body.
 fn join(header: Vec<u8>, mut body: &[u8], offset: u64) -> Result<Vec<u8>, SourceError> {
     let list = alloy_rlp::Header::decode(&mut body).ok();
     if list.is_none_or(|list| !list.list || list.payload_length != body.len()) {
@@ -189,23 +190,23 @@ fn join(header: Vec<u8>, mut body: &[u8], offset: u64) -> Result<Vec<u8>, Source
     Ok(block)
 }
 
-/// SSZ: the hash tree root of a list of at most `2^depth` elements with these roots.
+/// Returns the SSZ hash tree root of a list of at most `2^depth` elements with these roots.
 fn list_root(leaves: &[B256], depth: u32) -> B256 {
     let pair = |a: B256, b: B256| {
         B256::from_slice(&Sha256::new().chain_update(a).chain_update(b).finalize())
     };
     let mut level = leaves.to_vec();
-    let mut nothing = B256::ZERO;
+    let mut zero_hash = B256::ZERO;
     for _ in 0..depth {
         if level.len() % 2 == 1 {
-            level.push(nothing);
+            level.push(zero_hash);
         }
         level = level.chunks_exact(2).map(|both| pair(both[0], both[1])).collect();
-        nothing = pair(nothing, nothing);
+        zero_hash = pair(zero_hash, zero_hash);
     }
     let mut length = B256::ZERO;
     length[..8].copy_from_slice(&(leaves.len() as u64).to_le_bytes());
-    pair(level.first().copied().unwrap_or(nothing), length)
+    pair(level.first().copied().unwrap_or(zero_hash), length)
 }
 
 #[cfg(test)]
@@ -217,15 +218,21 @@ mod tests {
     fn era_list_roots_match_ssz() {
         // An empty list: the zero tree of its depth, mixed with the length 0.
         let zero_1 = b256!("f5a5fd42d16a20302798ef6ed309979b43003d2320d9f0e8ea9831a92759fb4b");
-        let of = |a: B256, b: B256| B256::from_slice(&Sha256::digest([a.0, b.0].concat()));
-        assert_eq!(of(B256::ZERO, B256::ZERO), zero_1);
-        assert_eq!(list_root(&[], 1), of(zero_1, B256::ZERO));
+        let hash_pair = |a: B256, b: B256| B256::from_slice(&Sha256::digest([a.0, b.0].concat()));
+        assert_eq!(hash_pair(B256::ZERO, B256::ZERO), zero_1);
+        assert_eq!(list_root(&[], 1), hash_pair(zero_1, B256::ZERO));
         let a = B256::repeat_byte(1);
         let b = B256::repeat_byte(2);
         let c = B256::repeat_byte(3);
         let mut three = B256::ZERO;
         three[0] = 3;
-        let expected = of(of(of(of(a, b), of(c, B256::ZERO)), of(zero_1, zero_1)), three);
+        let expected = hash_pair(
+            hash_pair(
+                hash_pair(hash_pair(a, b), hash_pair(c, B256::ZERO)),
+                hash_pair(zero_1, zero_1),
+            ),
+            three,
+        );
         assert_eq!(list_root(&[a, b, c], 3), expected);
     }
 }

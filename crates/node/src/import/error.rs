@@ -1,4 +1,4 @@
-//! Why a block was not imported.
+//! The errors of importing blocks.
 
 use super::SourceError;
 use crate::NodeError;
@@ -12,13 +12,13 @@ use std::fmt;
 /// An error in importing a block, or in opening a chain for import.
 #[derive(Debug, thiserror::Error)]
 pub enum ImportError {
-    /// Not the RLP of a block.
+    /// The bytes are not the RLP of a block.
     #[error("block does not decode: {0}")]
     Decode(#[from] alloy_rlp::Error),
     /// The block decodes, but its encoding is not canonical.
     #[error("block is not encoded canonically")]
     NotCanonical,
-    /// Not the bytes of a transaction.
+    /// The bytes are not an EIP-2718 transaction.
     #[error("transaction does not decode: {0}")]
     Transaction(#[from] alloy_eips::eip2718::Eip2718Error),
     /// The parent block is unknown.
@@ -27,10 +27,10 @@ pub enum ImportError {
         /// The header's parent hash.
         parent: B256,
     },
-    /// Block 0 of another chain.
+    /// The block is the genesis block of another chain.
     #[error("this is block 0 of another chain, expected {expected}")]
     AnotherGenesis {
-        /// Hash of our block 0.
+        /// The hash of the local genesis block.
         expected: B256,
     },
     /// The block violates a consensus rule that is checked without execution.
@@ -44,7 +44,7 @@ pub enum ImportError {
     StateRoot {
         /// The state root in the header.
         got: B256,
-        /// From execution.
+        /// The state root that execution produced.
         expected: B256,
     },
     /// The total difficulty in the file differs from the computed one.
@@ -52,7 +52,7 @@ pub enum ImportError {
     TotalDifficulty {
         /// The total difficulty in the file.
         got: U256,
-        /// The sum.
+        /// The computed sum of the branch's difficulties.
         expected: U256,
     },
     /// The branch forks off further back than the chain can be unwound.
@@ -60,11 +60,11 @@ pub enum ImportError {
         "the branch begins at block {ancestor}, the chain is at {head}: it can go back to {oldest}"
     )]
     TooDeep {
-        /// Where the branch begins.
+        /// The number of the canonical block that the branch builds on.
         ancestor: u64,
-        /// The chain's last block.
+        /// The number of the head block.
         head: u64,
-        /// The lowest block that it can go back to.
+        /// The lowest block to which the chain can be unwound.
         oldest: u64,
     },
     /// The data directory belongs to a cluster, whose blocks come only from its log.
@@ -107,16 +107,16 @@ pub enum ImportError {
 /// The block and reason that ended an import before the end of its file.
 #[derive(Debug)]
 pub struct ImportFailure {
-    /// The block, as far as it is known.
+    /// The block at which the import failed, as far as it is known.
     pub block: FailedBlock,
-    /// The cause.
+    /// The error that ended the import.
     pub error: ImportError,
 }
 
-/// A block that an import ended at.
+/// The place in a chain file at which an import failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FailedBlock {
-    /// The block's header could be decoded.
+    /// The import failed at a block whose header could be decoded.
     Known {
         /// The block number.
         number: u64,
@@ -125,7 +125,7 @@ pub enum FailedBlock {
     },
     /// The bytes at this point of the file are not a valid block.
     After {
-        /// The number of the last block that was read from it; `None` at its beginning.
+        /// The number of the last block that was read from the file; `None` if none was.
         number: Option<u64>,
     },
     /// The failure was not caused by a block.
@@ -149,8 +149,8 @@ impl fmt::Display for ImportFailure {
 impl std::error::Error for ImportFailure {}
 
 impl ImportError {
-    /// Returns whether the block passed the checks of its header and body, and its execution gave
-    /// another result.
+    /// Returns whether the block passed the checks of its header and body, but its execution failed
+    /// or did not match the header.
     pub(crate) fn is_of_execution(&self) -> bool {
         matches!(self, Self::Execution(_) | Self::StateRoot { .. })
     }

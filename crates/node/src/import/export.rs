@@ -8,7 +8,7 @@ use std::{io::Write, ops::RangeInclusive};
 /// An error while exporting a chain.
 #[derive(Debug, thiserror::Error)]
 pub enum ExportError {
-    /// Blocks that the chain does not have.
+    /// The requested range is descending, or reaches beyond the head.
     #[error("cannot export blocks {from} to {to}: choose an ascending range within 0 to {head}")]
     Range {
         /// The first block requested.
@@ -18,13 +18,13 @@ pub enum ExportError {
         /// The chain's head.
         head: u64,
     },
-    /// Blocks that were pruned.
+    /// Some of the requested blocks were pruned.
     #[error(
         "the blocks before {first} are not kept in this directory: export the remaining blocks with `--from {first}`, or \
          use a member that has all blocks"
     )]
     Pruned {
-        /// The first block that is kept after the genesis block.
+        /// The first retained block after the genesis block.
         first: u64,
     },
     /// The chain cannot be read.
@@ -35,10 +35,10 @@ pub enum ExportError {
     Write(#[from] std::io::Error),
 }
 
-/// The result of an export.
+/// The result of exporting blocks to a chain file.
 #[derive(Debug)]
 pub struct ExportSummary {
-    /// The size of the file.
+    /// The size of the written file, in bytes.
     pub bytes: u64,
     /// The settings that an import of the file does not restore.
     pub not_carried: Vec<String>,
@@ -61,9 +61,9 @@ pub fn export_range(
     if from > to || to > head {
         return Err(ExportError::Range { from, to, head });
     }
-    let kept = store.first_block().map_err(ImportError::from)?;
-    if from < kept && to > first {
-        return Err(ExportError::Pruned { first: kept });
+    let first_retained = store.first_block().map_err(ImportError::from)?;
+    if from < first_retained && to > first {
+        return Err(ExportError::Pruned { first: first_retained });
     }
     Ok(from..=to)
 }

@@ -1,4 +1,4 @@
-//! A tree of blocks in memory: what the public blockchain tests run on.
+//! Imports blocks into a tree in memory, for the public blockchain tests.
 
 use super::{
     ImportError,
@@ -13,8 +13,8 @@ use alloy_primitives::{B256, map::B256Map};
 use blockraft_primitives::{ClusterGenesis, MemoryState};
 use blockraft_trie::StateTrie;
 
-/// Blocks, each with its state, from one genesis on. Side branches are kept; the head is that of
-/// the best branch, see `ChainRules::prefers`.
+/// Validates blocks and holds each in memory with its state, starting from a genesis. Side branches
+/// are retained; the head is that of the best branch, see `ChainRules::prefers`.
 #[derive(Debug)]
 pub struct MemoryChain {
     rules: ChainRules,
@@ -72,8 +72,14 @@ impl MemoryChain {
         let parent =
             parent.ok_or(ImportError::UnknownParent { parent: block.header.parent_hash })?;
         let mut trie = parent.trie.clone();
-        let on = (&parent.state as _, Some(&mut trie));
-        let verified = execute(&self.rules, &parent.tip, &mut block, on, self.workers)?;
+        let verified = execute(
+            &self.rules,
+            &parent.tip,
+            &mut block,
+            &parent.state,
+            Some(&mut trie),
+            self.workers,
+        )?;
         check_state(&self.rules, &verified.header, &verified.executed.diff, &mut trie)?;
         let mut state = parent.state.clone();
         state.apply(&verified.executed.diff);
@@ -88,7 +94,7 @@ impl MemoryChain {
         Ok(hash)
     }
 
-    /// The last block of the best branch.
+    /// Returns the header of the best branch's last block.
     pub fn head(&self) -> &Sealed<Header> {
         &self.blocks[&self.head].tip.header
     }

@@ -1,15 +1,17 @@
 //! The work on a block that does not need its parent: decoding it, recovering its senders, and
 //! comparing its body with its header. It is most of the work of a block of plain transfers, and
-//! runs ahead.
+//! runs ahead of execution.
 
-use super::{ImportError, verify::VerifiedBlock};
+use super::ImportError;
 use crate::sharing::senders::recover_block;
 use alloy_consensus::{Block, Header, Sealed, TxEnvelope};
 use alloy_eips::eip7928::BlockAccessList;
 use alloy_primitives::U256;
 use alloy_rlp::{Decodable, Encodable};
+use blockraft_execution::ExecutedBlock;
 use blockraft_primitives::{ChainSpec, Transaction};
 use blockraft_validation::{ConsensusError, check_body};
+use std::time::Duration;
 
 /// A decoded block. Errors in its body are deferred until it is imported, because header errors
 /// take precedence.
@@ -24,8 +26,19 @@ pub(super) struct PreparedBlock {
     /// The access list that came with the block (EIP-7928); it does not decide whether the block is
     /// valid.
     pub(super) access_list: Option<BlockAccessList>,
-    /// The result of executing it, if that was done while its parent was hashed.
+    /// The result of executing the block, if that was done while its parent was hashed.
     pub(super) executed: Option<Result<VerifiedBlock, ImportError>>,
+}
+
+/// An executed block that is valid on its parent, provided that its resulting state is verified
+/// too.
+#[derive(Debug)]
+pub(super) struct VerifiedBlock {
+    pub(super) header: Sealed<Header>,
+    pub(super) transactions: Vec<Transaction>,
+    pub(super) executed: ExecutedBlock,
+    /// The time that execution took.
+    pub(super) took: Duration,
 }
 
 impl PreparedBlock {
@@ -36,17 +49,17 @@ impl PreparedBlock {
         Ok(block)
     }
 
-    /// Decodes a block without its senders. Of several encodings only the canonical one is
-    /// accepted.
+    /// Decodes a block without recovering its senders. Of several encodings only the canonical one
+    /// is accepted.
     pub(super) fn decode(spec: &ChainSpec, bytes: &[u8]) -> Result<Self, ImportError> {
         let mut rest = bytes;
         let block = Block::<TxEnvelope>::decode(&mut rest)?;
         if !rest.is_empty() {
             return Err(alloy_rlp::Error::UnexpectedLength.into());
         }
-        let mut again = Vec::with_capacity(bytes.len());
-        block.encode(&mut again);
-        if again != bytes {
+        let mut reencoded = Vec::with_capacity(bytes.len());
+        block.encode(&mut reencoded);
+        if reencoded != bytes {
             return Err(ImportError::NotCanonical);
         }
         Ok(Self {
@@ -62,11 +75,12 @@ impl PreparedBlock {
 
     /// Restores the parts that an execution consumes, so that the block can be executed again.
     pub(super) fn reset(&mut self, spec: &ChainSpec) {
-        (self.body, self.executed) = (check_body(spec, &self.block), None);
+        self.body = check_body(spec, &self.block);
+        self.executed = None;
         self.recover(spec);
     }
 
-    /// Recovers the senders.
+    /// Recovers the senders of the block's transactions.
     pub(super) fn recover(&mut self, spec: &ChainSpec) {
         let transactions: Vec<_> = self.block.body.transactions.iter().enumerate().collect();
         let recovered = recover_block(spec, self.block.header.number, &transactions);
@@ -74,7 +88,7 @@ impl PreparedBlock {
     }
 }
 
-/// The number in the header of a block that does not decode as a whole.
+/// Returns the number of a block that does not decode as a whole, if its header does.
 pub(super) fn number_of_broken(mut bytes: &[u8]) -> Option<u64> {
     let list = alloy_rlp::Header::decode(&mut bytes).ok().filter(|header| header.list)?;
     let mut fields = bytes.get(..list.payload_length.min(bytes.len()))?;

@@ -7,7 +7,7 @@ use blockraft_primitives::{ChainSpec, ClusterGenesis, Settings};
 use blockraft_validation::{Ancestor, HeaderRules, OMMER_DEPTH_MAX};
 use std::sync::{Arc, OnceLock};
 
-/// The rules of one chain.
+/// The rules by which one chain's imported blocks are validated and its best branch is chosen.
 #[derive(Clone, Debug)]
 pub(super) struct ChainRules {
     spec: Arc<ChainSpec>,
@@ -53,24 +53,26 @@ impl ChainRules {
                 || record.first_take_over().is_some()
         });
         let spec = settings.as_ref().map_or(&genesis.spec, |settings| &**settings.spec());
-        let terminal = genesis.spec.terminal_total_difficulty();
-        let spec = match terminal {
+        let terminal_total_difficulty = genesis.spec.terminal_total_difficulty();
+        let spec = match terminal_total_difficulty {
             Some(_) => spec.merged_at(None)?,
             None => spec.clone(),
         };
         let is_taken_over =
             settings.as_ref().is_some_and(|settings| settings.record().first_take_over().is_some());
-        let cluster = genesis.genesis.config.extra_fields.contains_key("blockraft");
+        let has_cluster_config = genesis.genesis.config.extra_fields.contains_key("blockraft");
         Ok(Self {
             spec: Arc::new(spec),
-            terminal,
+            terminal: terminal_total_difficulty,
             merged: Arc::default(),
             headers: HeaderRules {
-                equal_timestamps: cluster,
+                equal_timestamps: has_cluster_config,
                 gasless: genesis.options.gasless,
                 genesis_base_fee: genesis.genesis.base_fee_per_gas,
             },
-            system_contracts: !cluster && !is_taken_over && genesis.spec.signers().is_none(),
+            system_contracts: !has_cluster_config
+                && !is_taken_over
+                && genesis.spec.signers().is_none(),
             settings,
         })
     }
@@ -78,20 +80,21 @@ impl ChainRules {
     /// Returns the header rules of the block at this height.
     pub(super) fn headers_at(&self, number: u64) -> HeaderRules {
         let Some(settings) = &self.settings else { return self.headers };
-        let is_own = settings.record().first_take_over().is_some_and(|last| number > last);
+        let is_after_take_over =
+            settings.record().first_take_over().is_some_and(|last| number > last);
         HeaderRules {
-            equal_timestamps: self.headers.equal_timestamps || is_own,
+            equal_timestamps: self.headers.equal_timestamps || is_after_take_over,
             gasless: settings.at(number).gasless,
             ..self.headers
         }
     }
 
-    /// The rules that do not depend on where the merge is.
+    /// Returns the chain spec for checks that do not depend on the merge block.
     pub(super) fn spec(&self) -> &Arc<ChainSpec> {
         &self.spec
     }
 
-    /// The rules of the block after `tip`.
+    /// Returns the chain spec for the child of `tip`, with that branch's merge block.
     pub(super) fn spec_after(&self, tip: &Tip) -> Result<Arc<ChainSpec>, ImportError> {
         let Some(merge_block) = tip.merge_block else { return Ok(self.spec.clone()) };
         match self.merged.get() {
@@ -119,7 +122,7 @@ impl ChainRules {
         tip
     }
 
-    /// The branch with one more block.
+    /// Returns the tip that results from appending a block to `tip`.
     pub(super) fn extend(&self, tip: &Tip, header: Sealed<Header>, ommers: &[Header]) -> Tip {
         let known = tip.ancestors.iter().take(OMMER_DEPTH_MAX - 1).cloned();
         let mut next = Tip {

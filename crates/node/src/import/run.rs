@@ -2,7 +2,8 @@
 //! at the same time.
 
 use super::{
-    ChainSource, FailedBlock, ImportError, ImportFailure, RawBlock, SourceError, Workers,
+    ChainSource, FailedBlock, ImportError, ImportFailure, ImportStages, RawBlock, SourceError,
+    Workers,
     durable::{ImportResult, StoredChain},
     prepare::{PreparedBlock, number_of_broken},
     write_behind::WriteBehind,
@@ -24,16 +25,16 @@ use std::{
     time::Duration,
 };
 
-/// The progress of an import.
+/// The progress of importing a chain file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ImportProgress {
-    /// Blocks of the file that this import found valid, on the best branch or beside it.
+    /// The number of blocks that this import found valid, on the best branch or a side branch.
     pub imported: u64,
-    /// Blocks of the file that were there already.
+    /// The number of the file's blocks that the chain already had.
     pub known: u64,
-    /// Gas of the imported ones.
+    /// The total gas used by the imported blocks.
     pub gas: u64,
-    /// Transactions of the imported ones.
+    /// The number of transactions in the imported blocks.
     pub transactions: u64,
 }
 
@@ -44,29 +45,14 @@ impl ImportProgress {
     }
 }
 
-/// The time that each stage of an import was busy. Stages run at the same time.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ImportStages {
-    /// Reading and decoding blocks, and comparing bodies with headers.
-    pub decode: Duration,
-    /// Recovering senders.
-    pub recover: Duration,
-    /// Executing blocks.
-    pub execute: Duration,
-    /// Computing state roots.
-    pub hash: Duration,
-    /// Writing to disk.
-    pub write: Duration,
-}
-
-/// The result of an import.
+/// The result of importing a chain file.
 #[derive(Debug)]
 pub struct ImportSummary {
-    /// The imported blocks.
+    /// The final counts of blocks, gas and transactions.
     pub progress: ImportProgress,
     /// The busy time of each stage.
     pub stages: ImportStages,
-    /// Number of the best branch's last block.
+    /// The number of the head block.
     pub number: u64,
     /// The hash of the head block.
     pub head: B256,
@@ -76,7 +62,7 @@ pub struct ImportSummary {
     pub failure: Option<ImportFailure>,
 }
 
-/// Blocks in the order of the file. One that does not decode is the last.
+/// Decoded blocks in file order. A block that does not decode ends the batch.
 type Batch = Vec<Result<PreparedBlock, ImportFailure>>;
 
 /// Imports the blocks of a chain file into an open data directory, and writes them to disk.
@@ -100,27 +86,32 @@ pub fn import_chain<R: Read + Send>(
     let spec = &chain.rules().spec().clone();
     let writes = WriteBehind::default();
     let mut progress = ImportProgress::default();
-    let (failure, [decode, recover]) = thread::scope(|scope| {
+    let (failure, [decode, recover_senders]) = thread::scope(|scope| {
         let (decoded, without_senders) = mpsc::sync_channel(0);
         let (recovered, batches) = mpsc::sync_channel(IMPORT_BATCH_QUEUE_LEN_MAX);
-        let named = |name: &str| thread::Builder::new().name(name.to_owned());
-        let reader = named("import-reader")
+        let thread_builder = |name: &str| thread::Builder::new().name(name.to_owned());
+        let reader = thread_builder("import-reader")
             .spawn_scoped(scope, move || read_ahead(source, spec, &decoded))
             .map_err(ImportError::Thread)?;
-        let recoverer = named("import-senders")
+        let recoverer = thread_builder("import-senders")
             .spawn_scoped(scope, move || recover_ahead(spec, without_senders, &recovered))
             .map_err(ImportError::Thread)?;
-        named("import-writer")
+        thread_builder("import-writer")
             .spawn_scoped(scope, || writes.run(store))
             .map_err(ImportError::Thread)?;
         // A stage ends when its receiver is gone.
         let failure = take(&mut chain, batches, &writes, &mut progress, report);
         writes.stop();
-        let busy =
-            [reader, recoverer].map(|stage| stage.join().unwrap_or_else(|p| resume_unwind(p)));
+        let busy = [reader, recoverer]
+            .map(|stage| stage.join().unwrap_or_else(|payload| resume_unwind(payload)));
         Ok::<_, ImportError>((failure, busy))
     })?;
-    let stages = ImportStages { decode, recover, write: writes.busy_time(), ..chain.stages() };
+    let stage_times = ImportStages {
+        decode,
+        recover: recover_senders,
+        write: writes.busy_time(),
+        ..chain.stages()
+    };
     let failure = match writes.result().map_err(ImportError::from).and_then(|()| chain.flush_trie())
     {
         Ok(()) => failure,
@@ -129,7 +120,7 @@ pub fn import_chain<R: Read + Send>(
     let head = chain.head();
     Ok(ImportSummary {
         progress,
-        stages,
+        stages: stage_times,
         number: head.number,
         head: head.hash(),
         root: head.state_root,
@@ -153,8 +144,8 @@ fn take(
         };
         let number = block.header.number;
         let hash = Some(block.header.hash());
-        let known = FailedBlock::Known { number, hash };
-        let failed = |error| Some(ImportFailure { block: known, error });
+        let location = FailedBlock::Known { number, hash };
+        let failed = |error| Some(ImportFailure { block: location, error });
         if let Err(error) = check_quorum_block(chain.rules().spec(), &block.block) {
             return failed(error.into());
         }
@@ -182,16 +173,16 @@ fn read_ahead<R: Read>(
     spec: &ChainSpec,
     decoded: &SyncSender<Batch>,
 ) -> Duration {
-    let mut last = None;
+    let mut last_number = None;
     let mut busy = Duration::ZERO;
     loop {
         let decoding = Stopwatch::start();
-        let (raw, broken) = read_batch(&mut source);
-        let batch = decode(spec, &raw, broken, &mut last);
+        let (raw, read_error) = read_batch(&mut source);
+        let batch = decode(spec, &raw, read_error, &mut last_number);
         busy += decoding.elapsed();
-        let ends = batch.last().is_none_or(Result::is_err);
-        // The import may have ended at a block that it refused.
-        if decoded.send(batch).is_err() || ends {
+        let is_last_batch = batch.last().is_none_or(Result::is_err);
+        // The import may have ended at a block that it rejected.
+        if decoded.send(batch).is_err() || is_last_batch {
             return busy;
         }
     }
@@ -234,12 +225,12 @@ fn read_batch<R: Read>(source: &mut ChainSource<R>) -> (Vec<RawBlock>, Option<So
     (raw, None)
 }
 
-/// Decodes blocks on all cores. `last` is the number of the last block that was read.
+/// Decodes blocks on all cores. `last_number` is the number of the last block that was read.
 fn decode(
     spec: &ChainSpec,
     raw: &[RawBlock],
-    broken: Option<SourceError>,
-    last: &mut Option<u64>,
+    read_error: Option<SourceError>,
+    last_number: &mut Option<u64>,
 ) -> Batch {
     let decoded = raw.par_iter().map(|raw| PreparedBlock::decode(spec, &raw.bytes));
     let decoded: Vec<_> = decoded.collect();
@@ -247,21 +238,21 @@ fn decode(
     for (raw, decoded) in raw.iter().zip(decoded) {
         match decoded {
             Ok(block) => {
-                *last = Some(block.header.number);
+                *last_number = Some(block.header.number);
                 blocks.push(Ok(PreparedBlock { total_difficulty: raw.total_difficulty, ..block }));
             }
             Err(error) => {
                 let block = match number_of_broken(&raw.bytes) {
                     Some(number) => FailedBlock::Known { number, hash: None },
-                    None => FailedBlock::After { number: *last },
+                    None => FailedBlock::After { number: *last_number },
                 };
                 blocks.push(Err(ImportFailure { block, error }));
                 return blocks;
             }
         }
     }
-    let failure = broken.map(|error| ImportFailure {
-        block: FailedBlock::After { number: *last },
+    let failure = read_error.map(|error| ImportFailure {
+        block: FailedBlock::After { number: *last_number },
         error: error.into(),
     });
     blocks.extend(failure.map(Err));

@@ -1,7 +1,8 @@
 //! The settings record of a chain file.
 //!
 //! A chain whose rules were changed by settings cannot be validated with its genesis file alone.
-//! Its export therefore begins with one RLP list that is no block: a tag, and the settings as JSON.
+//! Its export therefore begins with one RLP list that is not a block: a tag, and the settings as
+//! JSON.
 
 use super::{ImportError, SourceError, rules::ChainRules};
 use alloy_hardforks::EthereumHardforks;
@@ -15,13 +16,14 @@ use blockraft_storage::Store;
 use blockraft_validation::check_header;
 use std::ops::RangeInclusive;
 
-/// The first item of the record. That of a block is a list.
+/// The first RLP item of a settings record. The first item of a block is a list, so the two cannot
+/// be confused.
 const TAG: &[u8] = b"blockraft settings";
 /// The number of checked blocks between two lines of progress.
 const PROGRESS_BLOCK_COUNT: u64 = 10_000;
 
-/// Returns the record that an export of these blocks needs, or `None` if the genesis file describes
-/// them.
+/// Returns the encoded settings record that an export of these blocks needs, or `None` if the
+/// genesis file describes them.
 pub(super) fn encode(
     store: &Store,
     blocks: &RangeInclusive<u64>,
@@ -29,23 +31,24 @@ pub(super) fn encode(
     let settings = store.settings();
     let end = *blocks.end();
     let last = store.header(end)?.ok_or(StateError::UnknownBlock(end))?;
-    let own = settings.record();
+    let local = settings.record();
     let spec = settings.spec();
-    let is_changed = own.changes.iter().any(decides_validity);
+    let is_changed = local.changes.iter().any(decides_validity);
     let lacks_paris = spec.is_merged(&last) && !spec.is_paris_active_at_block(end);
     // Without signers or Paris, only this height shows where the rules of the merge begin.
     let adopted_take_over =
-        own.adopted_take_over.filter(|_| lacks_paris && spec.signers().is_none());
-    let is_moved = match settings.taken_over_at() {
+        local.adopted_take_over.filter(|_| lacks_paris && spec.signers().is_none());
+    let has_moved_rules = match settings.taken_over_at() {
         Some(height) => end > height && (is_changed || spec.signers().is_none()),
         None => is_changed && lacks_paris,
     };
-    let is_needed = is_moved || adopted_take_over.is_some() || breaks_genesis_rules(store, blocks)?;
+    let is_needed =
+        has_moved_rules || adopted_take_over.is_some() || breaks_genesis_rules(store, blocks)?;
     if !is_needed {
         return Ok(None);
     }
     let changes = effective_changes(store)?;
-    let source = if settings.is_following() { BlockSource::Unrecorded } else { own.source };
+    let source = if settings.is_following() { BlockSource::Unrecorded } else { local.source };
     let record = SettingsRecord { changes, source, adopted_take_over, ..Default::default() };
     let json = serde_json::to_vec(&record).expect("settings are plain data");
     Ok(Some(alloy_rlp::encode(vec![Bytes::from_static(TAG), json.into()])))
@@ -88,8 +91,9 @@ fn breaks_genesis_rules(store: &Store, blocks: &RangeInclusive<u64>) -> Result<b
         }
         let header = store.header(number)?.ok_or(StateError::UnknownBlock(number))?;
         if let Some(parent) = store.header(number - 1)? {
-            let is_valid = |at: usize| {
-                check_header(specs[at], rules[at].headers_at(number), &parent, &header).is_ok()
+            let is_valid = |index: usize| {
+                check_header(specs[index], rules[index].headers_at(number), &parent, &header)
+                    .is_ok()
             };
             if is_valid(0) != is_valid(1) {
                 return Ok(true);
@@ -178,15 +182,15 @@ pub(super) fn decode(mut rlp: &[u8]) -> Option<Result<SettingsRecord, SourceErro
 /// # Errors
 /// [`ImportError::OtherSettings`] if the file's settings do not continue the directory's.
 pub(super) fn merge(store: &Store, file: SettingsRecord) -> Result<Settings, ImportError> {
-    let own = store.settings().record().clone();
-    let has_same_source = own.source.is_unrecorded() || own.source == file.source;
+    let local = store.settings().record().clone();
+    let has_same_source = local.source.is_unrecorded() || local.source == file.source;
     // An older export of the same chain has fewer changes.
     let changes =
-        if own.changes.starts_with(&file.changes) { own.changes.clone() } else { file.changes };
-    if !has_same_source || !own.changes.iter().all(|change| changes.contains(change)) {
+        if local.changes.starts_with(&file.changes) { local.changes.clone() } else { file.changes };
+    if !has_same_source || !local.changes.iter().all(|change| changes.contains(change)) {
         return Err(ImportError::OtherSettings);
     }
-    let adopted_take_over = own.adopted_take_over.or(file.adopted_take_over);
-    let record = SettingsRecord { changes, source: file.source, adopted_take_over, ..own };
+    let adopted_take_over = local.adopted_take_over.or(file.adopted_take_over);
+    let record = SettingsRecord { changes, source: file.source, adopted_take_over, ..local };
     Ok(Settings::new(&store.genesis(), record)?)
 }

@@ -14,7 +14,7 @@ use blockraft_primitives::StateReader;
 use blockraft_scheduler::{PARTITION_COUNT, PartitionId};
 use rayon::prelude::*;
 
-/// The executors of a block.
+/// The numbers of executors and threads that execute each imported block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Workers {
     /// Number of executors that share a block. A single one runs the whole block.
@@ -29,14 +29,14 @@ pub(super) fn execute(
     input: &BlockInput<'_>,
     state: &dyn StateReader,
     workers: Workers,
-    list: Option<&BlockAccessList>,
+    access_list: Option<&BlockAccessList>,
 ) -> Result<ExecutedBlock, ExecutionError> {
     if workers == (Workers { executors: 1, threads: 1 }) {
         let BlockInput { spec, header, transactions, ommers, withdrawals } = *input;
         return execute_block(spec, state, header, transactions, ommers, withdrawals);
     }
-    if let Some(list) = list
-        && let Some(block) = execute_listed(input, state, list, None)?
+    if let Some(access_list) = access_list
+        && let Some(block) = execute_listed(input, state, access_list, None)?
     {
         return Ok(block);
     }
@@ -46,8 +46,8 @@ pub(super) fn execute(
     Ok(execute_parallel(input, state, options)?.block)
 }
 
-/// The executors' outcomes for their shares. The placement deliberately ignores conflicts, so that
-/// the public suites exercise stale outcomes.
+/// Executes each executor's share of the block as another member would, and returns the outcomes.
+/// The placement deliberately ignores conflicts, so that the public suites exercise stale outcomes.
 fn remote_outcomes(
     input: &BlockInput<'_>,
     state: &dyn StateReader,

@@ -1,70 +1,12 @@
 //! Chain files as a stream of blocks: concatenated block RLP, or era1.
 
-use super::{era::Era1, settings};
-use alloy_primitives::U256;
-use blockraft_primitives::{SettingsRecord, limits::IMPORT_BLOCK_BYTES_MAX};
+use super::{
+    era::Era1,
+    record_reader::{CountingReader, RawBlock, SourceError, check_length},
+    settings,
+};
+use blockraft_primitives::SettingsRecord;
 use std::io::{self, BufRead, BufReader, Read, Seek};
-
-/// An undecoded block of a chain file.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RawBlock {
-    /// The block's offset in the file.
-    pub offset: u64,
-    /// The block's RLP.
-    pub bytes: Vec<u8>,
-    /// The total difficulty up to this block, if the file has it (era1).
-    pub total_difficulty: Option<U256>,
-}
-
-/// A chain file that cannot be read further.
-#[derive(Debug, thiserror::Error)]
-pub enum SourceError {
-    /// An I/O error.
-    #[error("cannot read: {0}")]
-    Io(#[from] io::Error),
-    /// The file ends within a block.
-    #[error("the file ends within the record that begins at byte {offset}")]
-    Truncated {
-        /// Where the block or record begins.
-        offset: u64,
-    },
-    /// Not a chain file, or garbage between blocks.
-    #[error("byte {offset}: this is not the RLP of a block")]
-    NotABlock {
-        /// The offset in the file.
-        offset: u64,
-    },
-    /// A record exceeds the maximum block size.
-    #[error("byte {offset}: a record of {got} bytes, at most {limit} are possible")]
-    TooLong {
-        /// The offset in the file.
-        offset: u64,
-        /// The length in bytes.
-        got: u64,
-        /// The limit.
-        limit: u64,
-    },
-    /// A compressed file.
-    #[error("the file is compressed with {format}: unpack it first")]
-    Compressed {
-        /// The compression format.
-        format: &'static str,
-    },
-    /// The settings at the start of the file cannot be decoded.
-    #[error(
-        "cannot decode the chain settings at the start of the chain file ({0}): they are damaged, or a newer release \
-         wrote them. Export the chain again, or import it with the release that exported it"
-    )]
-    Settings(serde_json::Error),
-    /// The era1 file is malformed.
-    #[error("byte {offset}: era1: {problem}")]
-    Era {
-        /// The offset in the file.
-        offset: u64,
-        /// A description of the problem.
-        problem: String,
-    },
-}
 
 /// Streams the blocks of a chain file without retaining them.
 #[derive(Debug)]
@@ -85,7 +27,7 @@ enum Format {
 }
 
 impl<R: Read> ChainSource<R> {
-    /// Creates a source that detects the format from the first bytes.
+    /// Creates a reader that detects the format from the first bytes.
     pub fn new(reader: R) -> Self {
         let bytes = CountingReader { inner: BufReader::with_capacity(1 << 20, reader), offset: 0 };
         Self { bytes, format: Format::Unknown, peeked: None }
@@ -100,7 +42,7 @@ impl<R: Read> ChainSource<R> {
         record.transpose()
     }
 
-    /// The next block; `None` at the end. Nothing comes after an error.
+    /// Reads the next block. Returns `None` at the end of the file, and after an error.
     pub fn next_block(&mut self) -> Option<Result<RawBlock, SourceError>> {
         let next = self.peeked.take().or_else(|| self.read().transpose())?;
         if next.is_err() {
@@ -150,28 +92,29 @@ fn format_of(first: &[u8]) -> Result<Format, SourceError> {
     }
 }
 
-fn read_rlp(bytes: &mut CountingReader<impl BufRead>) -> Result<Option<RawBlock>, SourceError> {
-    let offset = bytes.offset;
-    let Some((header, length)) = list_header(bytes)? else { return Ok(None) };
+fn read_rlp(reader: &mut CountingReader<impl BufRead>) -> Result<Option<RawBlock>, SourceError> {
+    let offset = reader.offset;
+    let Some((header, length)) = list_header(reader)? else { return Ok(None) };
     let mut block = header;
-    bytes.append(length, &mut block, offset)?;
+    reader.append(length, &mut block, offset)?;
     Ok(Some(RawBlock { offset, bytes: block, total_difficulty: None }))
 }
 
-/// The bytes before a list's payload, and the payload's length; `None` at the end of the file.
+/// Reads an RLP list header, and returns its bytes and the payload's length. Returns `None` at the
+/// end of the file.
 fn list_header(
-    bytes: &mut CountingReader<impl BufRead>,
+    reader: &mut CountingReader<impl BufRead>,
 ) -> Result<Option<(Vec<u8>, u64)>, SourceError> {
-    let offset = bytes.offset;
-    if bytes.inner.fill_buf()?.is_empty() {
+    let offset = reader.offset;
+    if reader.inner.fill_buf()?.is_empty() {
         return Ok(None);
     }
     let mut header = Vec::with_capacity(9);
-    bytes.append(1, &mut header, offset)?;
+    reader.append(1, &mut header, offset)?;
     let length = match header[0] {
         0xc0..=0xf7 => u64::from(header[0] - 0xc0),
         first @ 0xf8..=0xff => {
-            bytes.append(u64::from(first - 0xf7), &mut header, offset)?;
+            reader.append(u64::from(first - 0xf7), &mut header, offset)?;
             let digits = &header[1..];
             if digits[0] == 0 {
                 return Err(SourceError::NotABlock { offset });
@@ -182,39 +125,6 @@ fn list_header(
     };
     check_length(offset, length)?;
     Ok(Some((header, length)))
-}
-
-/// Checks a record's length against the limit, before any memory is allocated for it.
-pub(super) fn check_length(offset: u64, got: u64) -> Result<(), SourceError> {
-    let limit = IMPORT_BLOCK_BYTES_MAX as u64;
-    if got > limit {
-        return Err(SourceError::TooLong { offset, got, limit });
-    }
-    Ok(())
-}
-
-/// A reader that tracks its offset.
-#[derive(Debug)]
-pub(super) struct CountingReader<R> {
-    pub(super) inner: R,
-    pub(super) offset: u64,
-}
-
-impl<R: BufRead> CountingReader<R> {
-    /// Appends exactly `length` bytes of the record that began at `from`.
-    pub(super) fn append(
-        &mut self,
-        length: u64,
-        out: &mut Vec<u8>,
-        from: u64,
-    ) -> Result<(), SourceError> {
-        let got = self.inner.by_ref().take(length).read_to_end(out)? as u64;
-        self.offset += got;
-        if got < length {
-            return Err(SourceError::Truncated { offset: from });
-        }
-        Ok(())
-    }
 }
 
 #[cfg(test)]

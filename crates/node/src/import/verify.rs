@@ -2,29 +2,19 @@
 
 use super::{
     ImportError,
-    prepare::PreparedBlock,
+    prepare::{PreparedBlock, VerifiedBlock},
     rules::{ChainRules, Tip},
     shares::{self, Workers},
 };
 use crate::clock::Stopwatch;
-use alloy_consensus::{Header, Sealed};
+use alloy_consensus::Header;
 use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::Address;
-use blockraft_execution::{BlockInput, ExecutedBlock, execute_block_with_roots, request_contracts};
-use blockraft_primitives::{AccountChange, ChainSpec, StateDiff, StateReader, Transaction};
+use blockraft_execution::{BlockInput, execute_block_with_roots, request_contracts};
+use blockraft_primitives::{AccountChange, ChainSpec, StateDiff, StateReader};
 use blockraft_trie::{StateTrie, TrieError};
 use blockraft_validation::{ConsensusError, check_header, check_ommers};
 use std::time::Duration;
-
-/// A block that is valid on its parent, if [`check_state`] agrees.
-#[derive(Debug)]
-pub(super) struct VerifiedBlock {
-    pub(super) header: Sealed<Header>,
-    pub(super) transactions: Vec<Transaction>,
-    pub(super) executed: ExecutedBlock,
-    /// The time that execution took.
-    pub(super) took: Duration,
-}
 
 /// Validates and executes a block on `tip`, whose state is `state`, except for its state root.
 /// `trie` must match that state. It is used only for a block that [`needs_trie`], and then holds
@@ -33,7 +23,8 @@ pub(super) fn execute(
     rules: &ChainRules,
     tip: &Tip,
     block: &mut PreparedBlock,
-    (state, trie): (&dyn StateReader, Option<&mut StateTrie>),
+    state: &dyn StateReader,
+    trie: Option<&mut StateTrie>,
     workers: Workers,
 ) -> Result<VerifiedBlock, ImportError> {
     let spec = rules.spec_after(tip)?;
@@ -71,8 +62,8 @@ pub(super) fn execute(
     Ok(VerifiedBlock { header: header.clone(), transactions, executed, took: executing.elapsed() })
 }
 
-/// Whether a block's receipts carry the state root after their transaction, as they do before
-/// Byzantium.
+/// Returns whether a block's receipts carry the state root after their transaction, as they do
+/// before Byzantium.
 pub(super) fn needs_trie(spec: &ChainSpec, block: &PreparedBlock) -> bool {
     let has_transactions = !block.block.body.transactions.is_empty();
     has_transactions && !spec.is_byzantium_active_at_block(block.header.number)

@@ -60,8 +60,8 @@ impl WriteBehind {
         }
     }
 
-    /// Call after each applied block. Requests a write if a batch is full, and blocks while too
-    /// many batches are pending.
+    /// Requests a write if a batch is full, and blocks while too many batches are pending. Call it
+    /// after each applied block.
     pub(super) fn applied(&self, store: &Store) -> Result<(), StorageError> {
         if batches(store.backlog()) < 1 {
             return Ok(());
@@ -77,13 +77,13 @@ impl WriteBehind {
         state.failure.take().map_or(Ok(()), Err)
     }
 
-    /// Tells the writer to persist the remaining blocks and exit.
+    /// Signals the writer to persist the remaining blocks and exit.
     pub(super) fn stop(&self) {
         self.state.lock().stop = true;
         self.wanted.notify_one();
     }
 
-    /// The time spent writing so far.
+    /// Returns the time spent writing so far.
     pub(super) fn busy_time(&self) -> Duration {
         self.state.lock().busy
     }

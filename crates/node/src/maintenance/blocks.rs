@@ -1,5 +1,5 @@
-//! Maintains the stored blocks: seals, prunes and scrubs them, and fetches damaged or missing ones
-//! from other members.
+//! Maintains a running member's stored blocks: seals, prunes and scrubs them, and fetches damaged
+//! or missing ones from other members.
 //!
 //! A damaged block does not keep a member from leading or serving: reads of it fail, and nothing
 //! else depends on it.
@@ -21,21 +21,21 @@ use serde::{Deserialize, Serialize};
 use std::{ops::Range, time::Duration};
 use tokio::{sync::mpsc, time::sleep};
 
-/// Pause when there is nothing to do.
+/// The interval at which an idle loop checks for new work.
 const IDLE_PAUSE: Duration = Duration::from_millis(250);
-/// Pause after work that failed or that no member could help with.
+/// The delay after work that failed, or for which no member supplied the blocks.
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
-/// Pause before a round of the scrub.
+/// The delay before each round of the block scrub.
 const ROUND_PAUSE: Duration = Duration::from_secs(10);
-/// Pause after a step of the scrub, as a multiple of its time: the scrub takes a fiftieth of a core
-/// at most.
+/// The delay after a step of the scrub, as a multiple of the step's duration. The scrub thus uses a
+/// fiftieth of a core at most.
 const SCRUB_REST: u32 = 49;
-/// Rounds in which no member supplies the missing blocks, after which this one serves clients
+/// The number of failed backfill attempts after which this member serves clients
 /// without them.
 const BACKFILL_ATTEMPTS: u32 = 4;
 const FETCH_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Asks a member for stored blocks, as many as fit into a response. In postcard.
+/// A postcard-encoded request for a member's stored blocks, as many as fit into a response.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum FetchBlocks {
     /// The first blocks of the range.
@@ -61,7 +61,7 @@ impl PeerRequest for FetchBlocks {
     }
 }
 
-/// Responds to [`FetchBlocks`]. Reads the disk: for a worker thread.
+/// Responds to [`FetchBlocks`]. It reads the disk, so call it on a worker thread.
 pub(crate) fn respond(store: &Store, request: &[u8]) -> Result<Bytes, HandlerError> {
     let records = match wire::from_postcard(request)? {
         FetchBlocks::First(blocks) => store.block_records(blocks, BLOCK_FETCH_BYTES_MAX),
@@ -89,7 +89,7 @@ fn last_records(store: &Store, blocks: Range<u64>) -> Result<Vec<BlockRecord>, S
     Ok(records)
 }
 
-/// The task that works on the stored blocks.
+/// The background task that seals, prunes, scrubs, repairs and backfills the stored blocks.
 pub(crate) struct BlockKeeper {
     pub(crate) store: Store,
     pub(crate) peers: Peers,
@@ -130,20 +130,20 @@ impl BlockKeeper {
 
     async fn scrub_round(&self) -> Result<(), NodeError> {
         let mut position = Some(BlockScrub::default());
-        while let Some(mut at) = position {
+        while let Some(mut cursor) = position {
             let step = self.on_store(move |store| {
                 let stopwatch = Stopwatch::start();
-let mut damage = Vec::new();
-                let has_more = store.scrub_blocks(&mut at, &mut damage)?;
+                let mut damage = Vec::new();
+                let has_more = store.scrub_blocks(&mut cursor, &mut damage)?;
                 damage.iter().for_each(|damage| tracing::error!(
                     %damage,
                     "the scrub found damage in the stored blocks; the node will try to repair it. Check the disk"
                 ));
-                Ok((has_more.then_some(at), stopwatch.elapsed()))
+                Ok((has_more.then_some(cursor), stopwatch.elapsed()))
             });
-            let took;
-            (position, took) = step.await?;
-            sleep(took * SCRUB_REST).await;
+            let elapsed;
+            (position, elapsed) = step.await?;
+            sleep(elapsed * SCRUB_REST).await;
         }
         metrics::counter!("blockraft_blocks_scrub_rounds_total").increment(1);
         Ok(())
@@ -158,9 +158,9 @@ let mut damage = Vec::new();
                 continue;
             }
             let (mut source, requests) = source_channel();
-            let healing = self.on_store(move |store| store.heal_blocks(&mut source));
+            let repairing = self.on_store(move |store| store.heal_blocks(&mut source));
             let fetch = |blocks| self.fetch(FetchBlocks::First(blocks));
-            match tokio::join!(healing, serve(requests, fetch)).0 {
+            match tokio::join!(repairing, serve(requests, fetch)).0 {
                 Ok(0) => {}
                 Ok(blocks) => {
                     tracing::info!(
@@ -254,13 +254,14 @@ let mut damage = Vec::new();
         records
     }
 
-    /// Asks the other members in turn, the leader last.
+    /// Requests blocks from the other members in turn, the leader last, and returns the first
+    /// non-empty response.
     async fn fetch(&self, request: FetchBlocks) -> Vec<BlockRecord> {
         let status = self.peers.raft.status().borrow().clone();
         let members = status.members.iter().map(|member| member.id);
-        let mut others: Vec<NodeId> = members.filter(|id| *id != status.id).collect();
-        others.sort_by_key(|id| Some(*id) == status.leader);
-        for peer in others {
+        let mut peer_ids: Vec<NodeId> = members.filter(|id| *id != status.id).collect();
+        peer_ids.sort_by_key(|id| Some(*id) == status.leader);
+        for peer in peer_ids {
             match self.peers.ask(peer, &request).await {
                 Ok(records) if !records.is_empty() => return records,
                 Ok(_) => {}
@@ -278,34 +279,35 @@ let mut damage = Vec::new();
         work: impl FnOnce(&Store) -> Result<T, StorageError> + Send + 'static,
     ) -> Result<T, NodeError> {
         let store = self.store.clone();
-        let done = self.spawner.tasks.spawn_blocking(move || work(&store)).await;
-        Ok(done.map_err(|_| NodeError::TaskEnded("block maintenance task"))??)
+        let result = self.spawner.tasks.spawn_blocking(move || work(&store)).await;
+        Ok(result.map_err(|_| NodeError::TaskEnded("block maintenance task"))??)
     }
 }
 
 type SourceRequest = (Range<u64>, tokio::sync::oneshot::Sender<Vec<BlockRecord>>);
 
-/// Returns a source of blocks for a worker thread, and its requests. Once those are dropped, the
-/// source has no blocks, so a node that stops does not wait for a member.
+/// Returns a blocking function with which a worker thread fetches blocks, and the receiver of its
+/// requests. Once the receiver is dropped, the function returns no blocks, so a node that stops
+/// does not wait for a member.
 pub(crate) fn source_channel()
 -> (impl FnMut(Range<u64>) -> Vec<BlockRecord> + Send + 'static, mpsc::Receiver<SourceRequest>) {
     let (sender, requests) = mpsc::channel(1);
     let source = move |blocks| {
-        let (respond, response) = tokio::sync::oneshot::channel();
-        let sent = sender.blocking_send((blocks, respond)).ok();
+        let (responder, response) = tokio::sync::oneshot::channel();
+        let sent = sender.blocking_send((blocks, responder)).ok();
         sent.and_then(|()| response.blocking_recv().ok()).unwrap_or_default()
     };
     (source, requests)
 }
 
-/// Serves the requests of a source until it is dropped.
+/// Serves the requests of a [`source_channel`] with `fetch`, until the worker drops its end.
 pub(crate) async fn serve<F: Future<Output = Vec<BlockRecord>> + Send>(
     mut requests: mpsc::Receiver<SourceRequest>,
     fetch: impl Fn(Range<u64>) -> F + Send,
 ) {
-    while let Some((blocks, respond)) = requests.recv().await {
+    while let Some((blocks, responder)) = requests.recv().await {
         // The worker waits for it unless it has panicked.
-        let _ = respond.send(fetch(blocks).await);
+        let _ = responder.send(fetch(blocks).await);
     }
 }
 

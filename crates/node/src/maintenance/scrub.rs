@@ -1,8 +1,8 @@
 //! The task that checks the state on disk while the node runs: slowly, it compares every subtree
 //! with the state trie, whose root each header has confirmed.
 //!
-//! It notes the roots of the trie's 256 subtries and computes each again from the flat state as it
-//! was after that block. When the block leaves the history or the chain, it resumes at the same
+//! It records the roots of the trie's 256 subtries and computes each again from the flat state as
+//! it was after that block. When the block leaves the history or the chain, it resumes at the same
 //! partition with a newer block. A node with a wrong state is no longer ready and does not lead; if
 //! no other member could lead, it stops. A damaged table of the trie is only a cache, and is
 //! rebuilt.
@@ -21,26 +21,25 @@ use blockraft_trie::{SubtrieRoot, TrieError};
 use std::{sync::Arc, time::Duration};
 use tokio::{sync::oneshot, time::sleep};
 
-/// The speed of the scrub.
+/// The delays that limit the CPU use of the background state scrub.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Throttle {
-    /// Pause after a step, as a multiple of its time.
+    /// The delay after a step, as a multiple of the step's duration.
     pub(crate) rest: u32,
-    /// Shortest pause for each partition of a step.
+    /// The minimum delay after a step, for each partition that it has checked.
     pub(crate) pause: Duration,
-    /// Pause before a round.
+    /// The delay before each round.
     pub(crate) round_pause: Duration,
 }
 
 impl Default for Throttle {
-    /// One twentieth of a core at most.
+    /// Limits the scrub to one twentieth of a core.
     fn default() -> Self {
-        let [pause, round_pause] = [Duration::from_millis(20), Duration::from_secs(10)];
-        Self { rest: 19, pause, round_pause }
+        Self { rest: 19, pause: Duration::from_millis(20), round_pause: Duration::from_secs(10) }
     }
 }
 
-/// The time after which a step begins no further partition. Small partitions share a step, because
+/// The time after which a step starts no further partition. Small partitions share a step, because
 /// waking the threads costs more than checking one.
 const STEP_TIME: Duration = Duration::from_millis(5);
 /// The maximum number of partitions in a step.
@@ -56,25 +55,25 @@ pub(crate) struct Scrub {
     pub(crate) raft: RaftNode,
     pub(crate) spawner: Spawner,
     pub(crate) throttle: Throttle,
-    /// Receives the damage found.
+    /// The member's faults, to which any damage is reported.
     pub(crate) faults: Faults,
-    /// Ends the node.
+    /// Sends the fatal error that stops the node.
     pub(crate) failed: oneshot::Sender<NodeError>,
 }
 
-/// The block and roots that a round checks.
+/// The block and the expected subtrie roots of one pass over all partitions.
 #[derive(Debug)]
 struct Round {
     block: RoundBlock,
     roots: Vec<SubtrieRoot>,
 }
 
-/// The block of a round.
+/// The block whose state a scrub round verifies.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RoundBlock {
     number: u64,
     hash: B256,
-    /// The store's count of unwinds before the roots were noted.
+    /// The store's count of unwinds before the roots were recorded.
     unwind_count: usize,
 }
 
@@ -87,15 +86,15 @@ struct Step {
 }
 
 impl Round {
-    /// Notes the roots of the trie as it stands.
+    /// Starts a round by recording the trie's current block and subtrie roots.
     fn begin(chain: &Chain) -> Result<Self, NodeError> {
         let unwind_count = chain.store.unwind_count();
         let (number, hash, roots) = chain.trie.subtrie_roots()?;
         Ok(Self { block: RoundBlock { number, hash, unwind_count }, roots })
     }
 
-    /// Checks partition `first`, and the following ones until `time` has passed.
-    fn step(&self, chain: &Chain, first: u8, time: Duration) -> Step {
+    /// Checks partition `first`, and the following ones until `time_budget` is used up.
+    fn step(&self, chain: &Chain, first: u8, time_budget: Duration) -> Step {
         let stopwatch = Stopwatch::start();
         let mut intact_count = 0;
         let mut damage = Ok(None);
@@ -105,7 +104,7 @@ impl Round {
                 break;
             }
             intact_count += 1;
-            if stopwatch.elapsed() >= time {
+            if stopwatch.elapsed() >= time_budget {
                 break;
             }
         }
@@ -114,11 +113,12 @@ impl Round {
 }
 
 impl RoundBlock {
-    /// Whether the block is in the chain and was never unwound. One that came again may not be on
-    /// disk yet.
+    /// Returns whether the block is in the chain and was never unwound. A block that was unwound
+    /// and applied again may not be on disk yet.
     fn has_stayed(&self, store: &Store) -> Result<bool, NodeError> {
-        let is_there = store.header(self.number)?.is_some_and(|now| now.hash() == self.hash);
-        Ok(is_there && store.unwound_since(self.unwind_count).is_none_or(|to| to >= self.number))
+        let is_canonical = store.header(self.number)?.is_some_and(|now| now.hash() == self.hash);
+        Ok(is_canonical
+            && store.unwound_since(self.unwind_count).is_none_or(|to| to >= self.number))
     }
 }
 
@@ -126,18 +126,18 @@ impl Scrub {
     /// Runs until the node stops.
     pub(crate) async fn run(self) {
         let stop = self.spawner.stop.clone();
-        // Stopped or done: either way it ends.
+        // The task exits whether the scrub was cancelled or has finished.
         let _ = stop.run_until_cancelled(self.run_scrub()).await;
     }
 
     async fn run_scrub(self) {
         metrics::gauge!("blockraft_state_damaged").set(0.0);
-        let mut next = 0;
+        let mut next_partition = 0;
         loop {
             sleep(self.throttle.round_pause).await;
-            let first = next;
+            let first = next_partition;
             let checked = match self.begin().await {
-                Ok(Some(round)) => self.check(Arc::new(round), &mut next).await,
+                Ok(Some(round)) => self.check(Arc::new(round), &mut next_partition).await,
                 // The block was never persisted or the trie is unavailable; the node handles both
                 // elsewhere.
                 Ok(None) | Err(_) => Ok(None),
@@ -147,13 +147,13 @@ impl Scrub {
                 Ok(Some(damage)) => return self.refuse(damage).await,
                 Err(NodeError::State(StateError::Pruned { .. } | StateError::UnknownBlock(_))) => {
                     tracing::debug!(
-                        partition = next,
+                        partition = next_partition,
                         "state scrub interrupted: the block being checked was pruned or unwound"
                     );
                     // Skip a partition whose check alone outlasts the history, so that it does not
                     // starve the others.
-                    if next == first {
-                        next = next.wrapping_add(1);
+                    if next_partition == first {
+                        next_partition = next_partition.wrapping_add(1);
                     }
                 }
                 // Treat an unreadable state as damaged.
@@ -164,13 +164,13 @@ impl Scrub {
 
     async fn begin(&self) -> Result<Option<Round>, NodeError> {
         let chain = self.chain.clone();
-        let begin = move || {
+        let start = move || {
             let round = Round::begin(&chain);
             chain.store.flush_idle_backlog();
             round
         };
-        let noting = self.spawner.tasks.spawn_blocking(begin).await;
-        let round = noting
+        let started = self.spawner.tasks.spawn_blocking(start).await;
+        let round = started
             .unwrap_or(Err(NodeError::TaskEnded("scrub task that records partition roots")))?;
         for _ in 0..RETRIES_MAX {
             if self.chain.store.persisted_head() >= round.block.number {
@@ -181,27 +181,31 @@ impl Scrub {
         Ok(None)
     }
 
-    /// Checks the partitions from `next` to the last, and moves `next` along. Returns the damage,
-    /// if there is any.
-    async fn check(&self, round: Arc<Round>, next: &mut u8) -> Result<Option<String>, NodeError> {
+    /// Checks the partitions from `next_partition` to the last, and advances `next_partition`.
+    /// Returns the damage, if there is any.
+    async fn check(
+        &self,
+        round: Arc<Round>,
+        next_partition: &mut u8,
+    ) -> Result<Option<String>, NodeError> {
         loop {
             let chain = self.chain.clone();
             let round = round.clone();
-            let first = *next;
+            let first = *next_partition;
             let reading =
                 move || chain.trie.on_scrub_thread(|| round.step(&chain, first, STEP_TIME));
             let read = self.spawner.tasks.spawn_blocking(reading).await;
-            let Step { intact_count, damage, took } =
+            let Step { intact_count, damage, took: elapsed } =
                 read.unwrap_or(Err(NodeError::TaskEnded("reading of a partition")))?;
-            *next = first.wrapping_add(intact_count);
+            *next_partition = first.wrapping_add(intact_count);
             metrics::gauge!("blockraft_scrub_partitions")
                 .set(f64::from(first) + f64::from(intact_count));
             if let Some(damage) = damage? {
                 return Ok(Some(damage));
             }
-            let pause = self.throttle.pause * intact_count.into();
-            sleep(pause.max(took * self.throttle.rest)).await;
-            if *next == 0 {
+            let delay_min = self.throttle.pause * intact_count.into();
+            sleep(delay_min.max(elapsed * self.throttle.rest)).await;
+            if *next_partition == 0 {
                 break;
             }
         }
@@ -224,9 +228,9 @@ impl Scrub {
         let is_irreplaceable = |now: &RaftStatus| {
             now.is_leader() && !now.members.iter().any(|m| m.voter && m.id != now.id)
         };
-        // Without a sender the node stops already.
+        // If the status channel is closed, the node is already stopping.
         if status.wait_for(is_irreplaceable).await.is_ok() {
-            // As above.
+            // If the receiver is gone, the node is already stopping.
             let _ = self.failed.send(NodeError::StateDamaged(damage));
         }
     }
@@ -316,9 +320,10 @@ mod tests {
         let LogEntry::Block(content) = LogEntry::decode(&entry).unwrap() else { unreachable!() };
         let sealed = store.block(1).unwrap().unwrap();
         let diff = content.diff;
-        let again = Some(CommittedBlock { block: sealed, diff, access_list: content.access_list });
+        let reapplied =
+            Some(CommittedBlock { block: sealed, diff, access_list: content.access_list });
         store.unwind(0, AppliedStep::blank(store.applied())).unwrap();
-        store.apply(AppliedStep { block: again, ..AppliedStep::blank(store.applied()) });
+        store.apply(AppliedStep { block: reapplied, ..AppliedStep::blank(store.applied()) });
         for (prefix, root) in (0..=u8::MAX).zip(&roots) {
             let checked = check_partition(chain, prefix, block, root);
             assert!(matches!(checked, Err(NodeError::State(StateError::UnknownBlock(1)))));
@@ -331,14 +336,17 @@ mod tests {
         let world = World::new(&dir.path().join("data"), &[("shanghai", 0)], 23);
         let mut round = Round::begin(&world.chain).unwrap();
         round.roots[100] = round.roots.iter().find(|it| **it != round.roots[100]).unwrap().clone();
-        for (first, time, expected) in [
+        for (first, time_budget, expected) in [
             (0, Duration::ZERO, (1, false)),
             (0, Duration::MAX, (32, false)),
             (250, Duration::MAX, (6, false)),
             (90, Duration::MAX, (10, true)),
         ] {
-            let step =
-                world.chain.trie.on_scrub_thread(|| round.step(&world.chain, first, time)).unwrap();
+            let step = world
+                .chain
+                .trie
+                .on_scrub_thread(|| round.step(&world.chain, first, time_budget))
+                .unwrap();
             assert_eq!((step.intact_count, step.damage.unwrap().is_some()), expected, "{first}");
         }
     }

@@ -1,6 +1,6 @@
-//! A node without a log. It founds a cluster with the other initial members once they and the nodes
-//! of `--peers` all respond and none has a log; otherwise it waits until a cluster adds it
-//! ([`crate::membership::reconcile`]).
+//! Startup of a node without a Raft log. It bootstraps a cluster with the other initial members
+//! once they and the nodes of `--peers` all respond and none has a log; otherwise it waits until a
+//! cluster adds it ([`crate::membership::reconcile`]).
 
 use crate::{
     error::NodeError,
@@ -26,11 +26,12 @@ use tokio::time::{Instant, sleep};
 /// The interval between polls of the other members.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// How long the only first member of a cluster listens before it founds one. A cluster that it
-/// belonged to before it lost its log dials it more often than that.
+/// How long a node that is the only initial member listens for a former cluster before it
+/// bootstraps a new one. A cluster that it belonged to before it lost its log dials it more often
+/// than that.
 const LISTENING: Duration = Duration::from_secs(3);
 
-/// Makes the Raft id of a log that is new.
+/// Assigns a fresh random Raft id to a member whose log is new.
 pub(crate) fn give_new_id(store: &mut Store) -> Result<(), NodeError> {
     let number = node_number(store.identity().node_id);
     let random = u64::from_be_bytes(*B256::random().last_chunk().expect("it has 32 bytes"));
@@ -69,8 +70,8 @@ pub(crate) fn settle_id(store: &mut Store, datadir: &Path) -> Result<(), NodeErr
     Ok(())
 }
 
-/// Refuses to start over a log of a cluster that never had the nodes of `--members`. Those that it
-/// had may have been removed or have moved: the log knows better.
+/// Refuses to start if the log belongs to a cluster that never had the nodes of `--members`. Former
+/// members may have been removed or have moved; for those, the log takes precedence.
 pub(crate) fn check_members(
     configured: &BTreeMap<u64, Member>,
     store: &Store,
@@ -83,8 +84,8 @@ pub(crate) fn check_members(
     if log.bounds()?.last.is_none() || is_known(&members_at(&applied)?.into_keys().collect()) {
         return Ok(());
     }
-    let (ever, is_whole) = members_ever(&log)?;
-    if is_known(&ever) {
+    let (all_members, is_complete) = members_ever(&log)?;
+    if is_known(&all_members) {
         return Ok(());
     }
     let members = survey(&log, &applied)?.members;
@@ -92,7 +93,7 @@ pub(crate) fn check_members(
         configured: list(configured.iter().map(|(number, member)| (*number, member))),
         logged: list(members.iter().map(|(id, member)| (node_number(*id), member))),
     };
-    if is_whole {
+    if is_complete {
         return Err(error);
     }
     // They may have been members in the purged part of the log.
@@ -107,14 +108,14 @@ pub fn has_no_peers(store: &Store) -> Result<bool, NodeError> {
 }
 
 fn list<'a>(members: impl Iterator<Item = (u64, &'a Member)>) -> String {
-    // A machine may have two ids while it gets the log again.
+    // A machine may have two ids while it catches up after losing its log.
     let members: BTreeSet<_> =
         members.map(|(number, member)| (number, &member.raft_addr)).collect();
     let members = members.iter().map(|(number, address)| format!("node {number} ({address})"));
     members.collect::<Vec<_>>().join(", ")
 }
 
-/// A node that has no log yet.
+/// The task that bootstraps or joins a cluster while this node has no Raft log.
 pub(crate) struct FoundingTask {
     pub(crate) raft: RaftNode,
     pub(crate) transport: Transport,
@@ -122,16 +123,17 @@ pub(crate) struct FoundingTask {
     pub(crate) faults: Faults,
     /// The nodes of `--peers`, by their numbers.
     pub(crate) peers: BTreeMap<u64, Member>,
-    /// Whether this node may found a cluster.
+    /// Whether this node may bootstrap a cluster.
     pub(crate) is_founder: bool,
-    /// No earlier cluster can know it, so it need not listen for one.
+    /// Whether no earlier cluster can know this node, so that it need not listen for one.
     pub(crate) is_standalone: bool,
 }
 
 impl FoundingTask {
     /// Runs until the node has a log.
     pub(crate) async fn run(self) {
-        // The fault ends with the first entry, even while a request to another founder hangs.
+        // The fault ends with the first entry, even while a request to another initial member
+        // hangs.
         let clear_fault = async {
             let _ = self.raft.status().wait_for(|status| status.last_log_index.is_some()).await;
             self.faults.set(Fault::NoLog, None);
@@ -147,21 +149,25 @@ impl FoundingTask {
     }
 
     async fn found_or_join(&self) {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let founder = Founder { may_found: self.is_founder };
-        let mut told = String::new();
+        let mut logged_reason = String::new();
         while self.raft.status().borrow().last_log_index.is_none() {
-            let own = self.introducer.own();
-            // A founder that is also a peer is asked at its address in `--members`, which comes
-            // last.
+            let local = self.introducer.own();
+            // An initial member that is also a peer is queried at its address in `--members`, which
+            // comes last.
             let others = self.peers.iter().chain(self.introducer.configured_members());
-            let others = others.filter(|(number, _)| **number != node_number(own.id));
-            let answers = others.map(async |(number, member)| {
+            let others = others.filter(|(number, _)| **number != node_number(local.id));
+            let responses = others.map(async |(number, member)| {
                 (*number, self.introducer.ask(&member.raft_addr).await.map_err(|e| e.to_string()))
             });
-            let answers = futures::future::join_all(answers).await.into_iter().collect();
-            let is_heard = self.is_dialled(&answers) || !self.has_listened(&own, began);
-            let plan = match (founder.plan(&own, &answers, is_heard), self.introducer.refusal()) {
+            let responses = futures::future::join_all(responses).await.into_iter().collect();
+            let may_have_former_cluster =
+                self.is_dialled(&responses) || !self.has_listened(&local, started_at);
+            let plan = match (
+                founder.plan(&local, &responses, may_have_former_cluster),
+                self.introducer.refusal(),
+            ) {
                 (FoundingStep::Found(_) | FoundingStep::Wait(_), Some(refusal)) => {
                     FoundingStep::Wait(refusal)
                 }
@@ -170,13 +176,13 @@ impl FoundingTask {
             let reason = match plan {
                 FoundingStep::Found(ids) => match self.found(&ids).await {
                     Ok(()) => {
-                        return tracing::info!(members = ?own.founders, "bootstrapped a new cluster");
+                        return tracing::info!(members = ?local.founders, "bootstrapped a new cluster");
                     }
                     Err(error) => error.to_string(),
                 },
                 FoundingStep::Join(address) => match self.introducer.ask(&address).await {
                     Ok(leader) => {
-                        let advice = not_added(&own, &leader);
+                        let advice = not_added(&local, &leader);
                         self.faults.set(Fault::NotMember, advice.clone());
                         advice.unwrap_or_else(|| {
                             "the cluster already exists: waiting for its leader to add this node".to_owned()
@@ -186,11 +192,11 @@ impl FoundingTask {
                 },
                 FoundingStep::Wait(reason) => reason,
             };
-            if told != reason {
+            if logged_reason != reason {
                 tracing::info!("this node is not in a cluster and has no log yet: {reason}");
-                told = reason;
+                logged_reason = reason;
             }
-            self.report(&told);
+            self.report(&logged_reason);
             sleep(PAUSE).await;
         }
     }
@@ -201,30 +207,33 @@ impl FoundingTask {
         self.raft.initialize(members.collect()).await
     }
 
-    /// Whether a node with a log has dialled this one of late.
-    fn is_dialled(&self, answers: &Introductions) -> bool {
-        let founders: BTreeSet<NodeId> = answers.values().flatten().map(|other| other.id).collect();
+    /// Returns whether a node with a log has recently dialled this one.
+    fn is_dialled(&self, responses: &Introductions) -> bool {
+        let founders: BTreeSet<NodeId> =
+            responses.values().flatten().map(|other| other.id).collect();
         let has_log = |id| !founders.contains(&id) && !self.introducer.is_newcomer(id);
         self.transport.silence_of_callers(has_log).is_some_and(|silence| silence < LISTENING)
     }
 
-    /// A sole founder must first listen for its former cluster; with several, the peers report it.
-    fn has_listened(&self, own: &Introduction, began: Instant) -> bool {
-        self.is_standalone || own.founders.len() > 1 || began.elapsed() >= LISTENING
+    /// Returns whether this node has listened long enough for a former cluster. That is necessary
+    /// only with a single initial member; with several, the peers report such a cluster.
+    fn has_listened(&self, local: &Introduction, started_at: Instant) -> bool {
+        self.is_standalone || local.founders.len() > 1 || started_at.elapsed() >= LISTENING
     }
 }
 
-/// The command that adds this node, if the leader's membership has no place for it.
-fn not_added(own: &Introduction, leader: &Introduction) -> Option<String> {
-    let number = node_number(own.id);
+/// Returns a message with the command that adds this node, if the leader's membership does not
+/// include it.
+fn not_added(local: &Introduction, leader: &Introduction) -> Option<String> {
+    let number = node_number(local.id);
     let is_missing = !leader.members.keys().any(|id| node_number(*id) == number);
-    let place = own.address.as_ref().map_or_else(
+    let addresses = local.address.as_ref().map_or_else(
         || "RAFT-ADDRESS/RPC-ADDRESS".to_owned(),
-        |at| format!("{}/{}", at.raft_addr, at.rpc_addr),
+        |address| format!("{}/{}", address.raft_addr, address.rpc_addr),
     );
     is_missing.then(|| {
         format!(
-            "node {number} is not a member of the cluster that node {} runs: there, run `blockraft member add {number}={place}`",
+            "node {number} is not a member of the cluster that node {} runs: there, run `blockraft member add {number}={addresses}`",
             node_number(leader.id)
         )
     })

@@ -1,6 +1,7 @@
-//! Changes of a running cluster's membership. An operator asks any member; the leader checks that
-//! the cluster keeps its majority, and makes the change. Members are named by their numbers
-//! ([`node_number`]); while a machine that lost its log catches up, two Raft ids have its number.
+//! Changes of a running cluster's membership. An operator sends a command to any member; the leader
+//! checks that the cluster keeps its majority, and makes the change. Members are named by their
+//! numbers ([`node_number`]); while a machine that lost its log catches up, two Raft ids have its
+//! number.
 
 use crate::{
     health::status::cluster_status,
@@ -22,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use std::{collections::BTreeSet, time::Duration};
 use tokio::time::{Instant, timeout};
 
-/// A command of an operator about the membership.
+/// An operator's command to list or change the cluster's members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", rename_all_fields = "kebab-case", deny_unknown_fields)]
 pub enum Command {
@@ -54,7 +55,7 @@ pub enum Command {
     },
 }
 
-/// The answer to a command.
+/// The leader's response to a membership command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Reply {
     /// The change is committed. Holds the leader's view of the cluster after it, with a warning if
@@ -66,7 +67,7 @@ pub(crate) enum Reply {
     NotLeader,
 }
 
-/// How long a change may take to be committed.
+/// How long a membership or settings change may take to be committed.
 pub(crate) const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl PeerRequest for Command {
@@ -98,7 +99,7 @@ impl LeaderRequest for Command {
 pub(crate) async fn carry_out(peers: &Peers, store: &Store, command: &Command) -> Reply {
     let deadline = Instant::now() + Duration::from_millis(LEADER_WAIT_MS);
     match peers.at_leader(command, || lead(&peers.raft, store, command), deadline).await {
-        Ok(reply) => reply,
+        Ok(response) => response,
         Err(LeaderError::NoLeader) => Reply::NotLeader,
         Err(error) => {
             Reply::Refused(format!("{error}: check `blockraft member list` before retrying"))
@@ -115,7 +116,7 @@ pub(crate) async fn respond(
     Ok(wire::to_json(&lead(raft, store, &wire::from_json(request)?).await))
 }
 
-/// Carries out a command, if this node leads.
+/// Executes a membership command, if this node leads.
 async fn lead(raft: &RaftNode, store: &Store, command: &Command) -> Reply {
     let status = raft.status().borrow().clone();
     if !status.is_leader() {
@@ -134,7 +135,7 @@ async fn lead(raft: &RaftNode, store: &Store, command: &Command) -> Reply {
             }
             Reply::Done(Box::new(cluster_status(&raft.status().borrow())))
         }
-        Ok(Err(reply)) => reply,
+        Ok(Err(response)) => response,
         Err(_) => Reply::Refused(format!(
             "not committed within {} s, but the change may still take effect: check `blockraft member list` before retrying",
             COMMIT_TIMEOUT.as_secs()
@@ -142,7 +143,7 @@ async fn lead(raft: &RaftNode, store: &Store, command: &Command) -> Reply {
     }
 }
 
-/// Returns whether the membership is already the one that a command asks for.
+/// Returns whether the membership is already the one that a command requests.
 fn is_in_effect(command: &Command, status: &RaftStatus) -> bool {
     match command {
         Command::List | Command::MoveLeader { to: None } => false,
@@ -157,14 +158,14 @@ fn is_in_effect(command: &Command, status: &RaftStatus) -> bool {
 }
 
 /// Returns whether a command removes a node that has never been a member, which suggests a typing
-/// error. Only a log that reaches back to the founding can show that.
+/// error. Only a log that reaches back to the bootstrap can show that.
 async fn names_stranger(command: &Command, store: &Store) -> bool {
     let Command::Remove { id } = *command else { return false };
     let log = store.raft_log();
     let search = move || {
         log.bounds().is_ok_and(|bounds| bounds.first == Some(0))
-            && members_ever(&log).is_ok_and(|(members, is_whole)| {
-                is_whole && members.into_iter().all(|member| node_number(member) != id)
+            && members_ever(&log).is_ok_and(|(members, is_complete)| {
+                is_complete && members.into_iter().all(|member| node_number(member) != id)
             })
     };
     tokio::task::spawn_blocking(search).await.unwrap_or(false)
@@ -241,17 +242,18 @@ fn is_seen(command: &Command, status: &RaftStatus) -> bool {
     }
 }
 
-/// The Raft ids of one machine.
+/// Returns the members with this node number: one for each Raft id of the machine.
 fn with_number(status: &RaftStatus, number: u64) -> impl Iterator<Item = &MemberStatus> {
     status.members.iter().filter(move |member| node_number(member.id) == number)
 }
 
-/// The current one of several ids of a machine.
+/// Returns the current one of a machine's Raft ids, preferring one that responds and then the
+/// longest log.
 fn newest(ids: Vec<&MemberStatus>) -> Option<&MemberStatus> {
     ids.into_iter().max_by_key(|member| (member.answers, member.matched_index))
 }
 
-/// Why the leader refuses a command.
+/// The reason why the leader refuses a membership command.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 enum Refusal {
     #[error("node {0} is not a member")]
@@ -280,7 +282,7 @@ enum Refusal {
     NoQuorum { count: usize, answering: usize },
 }
 
-/// Validates a command on the leader. Rejects one that is meaningless or would leave the cluster
+/// Validates a command on the leader. Refuses one that is meaningless or would leave the cluster
 /// unable to commit.
 fn allow(command: &Command, status: &RaftStatus) -> Result<(), Refusal> {
     let members = &status.members;
@@ -304,7 +306,8 @@ fn allow(command: &Command, status: &RaftStatus) -> Result<(), Refusal> {
         Command::Promote { id } => {
             let member = member(id)?;
             refuse_if(member.voter, Refusal::AlreadyVoter(*id))?;
-            // A new leader assumes that all members answer, so this one must have been heard.
+            // A new leader assumes that all members respond, so this one must also have
+            // acknowledged entries.
             let matched = member.matched_index.filter(|_| member.answers == Some(true));
             let matched = matched.ok_or(Refusal::Unresponsive(*id))?;
             let lag = status.last_log_index.unwrap_or(0).saturating_sub(matched);
@@ -313,13 +316,13 @@ fn allow(command: &Command, status: &RaftStatus) -> Result<(), Refusal> {
         Command::Remove { id } => {
             member(id)?;
             if with_number(status, *id).any(|member| member.voter) {
-                let is_left = |m: &&MemberStatus| m.voter && node_number(m.id) != *id;
-                let left: Vec<_> = members.iter().filter(is_left).collect();
-                let answering = left.iter().filter(|m| m.answers == Some(true)).count();
-                refuse_if(left.is_empty(), Refusal::LastVoter(*id))?;
+                let is_remaining = |m: &&MemberStatus| m.voter && node_number(m.id) != *id;
+                let remaining: Vec<_> = members.iter().filter(is_remaining).collect();
+                let answering = remaining.iter().filter(|m| m.answers == Some(true)).count();
+                refuse_if(remaining.is_empty(), Refusal::LastVoter(*id))?;
                 refuse_if(
-                    2 * answering <= left.len(),
-                    Refusal::NoQuorum { count: left.len(), answering },
+                    2 * answering <= remaining.len(),
+                    Refusal::NoQuorum { count: remaining.len(), answering },
                 )?;
             }
         }
@@ -334,8 +337,8 @@ fn allow(command: &Command, status: &RaftStatus) -> Result<(), Refusal> {
     Ok(())
 }
 
-fn refuse_if(is_wrong: bool, refusal: Refusal) -> Result<(), Refusal> {
-    if is_wrong { Err(refusal) } else { Ok(()) }
+fn refuse_if(condition: bool, refusal: Refusal) -> Result<(), Refusal> {
+    if condition { Err(refusal) } else { Ok(()) }
 }
 
 impl From<MembershipChangeError> for Reply {
@@ -361,7 +364,7 @@ mod tests {
     use super::*;
     use blockraft_raft::{MemberStatus, Role};
 
-    /// Node 1 leads; 2 and 3 vote, but 3 does not answer; 4 does not vote yet and has half of the
+    /// Node 1 leads; 2 and 3 vote, but 3 does not respond; 4 does not vote yet and has half of the
     /// log.
     fn cluster() -> RaftStatus {
         let member = |id: NodeId, voter, matched_index, answers| MemberStatus {
@@ -434,9 +437,9 @@ mod tests {
         never_started.members[3].matched_index = None;
         let refused = allow(&Command::Promote { id: 4 }, &never_started);
         assert_eq!(refused, Err(Refusal::Unresponsive(4)));
-        let mut alone = cluster();
-        alone.members.truncate(1);
-        let refused = allow(&Command::Remove { id: 1 }, &alone);
+        let mut single_member = cluster();
+        single_member.members.truncate(1);
+        let refused = allow(&Command::Remove { id: 1 }, &single_member);
         assert_eq!(refused, Err(Refusal::LastVoter(1)));
     }
 
@@ -467,7 +470,7 @@ mod tests {
     #[test]
     fn membership_wire_format_is_stable() {
         wire::golden(Kind::Membership, "request", &add(5, "new:1").encode());
-        let reply = Reply::Done(Box::new(cluster_status(&cluster())));
-        wire::golden(Kind::Membership, "response", &wire::to_json(&reply));
+        let response = Reply::Done(Box::new(cluster_status(&cluster())));
+        wire::golden(Kind::Membership, "response", &wire::to_json(&response));
     }
 }

@@ -1,5 +1,5 @@
-//! A member that no leader contacts. It introduces itself to the others, so that the leader learns
-//! its address if it has moved, and so that it learns if it was removed.
+//! Leader discovery for a member that no leader contacts. It introduces itself to the others, so
+//! that the leader learns its address if it has moved, and so that it learns if it was removed.
 
 use super::introduction::Introducer;
 use crate::health::faults::{Fault, Faults};
@@ -11,16 +11,16 @@ use tokio::time::sleep;
 
 /// The interval at which the member checks whether its leader has fallen silent.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// The additional pause after a round of introductions.
+/// The additional delay after a round of introductions.
 const ROUND_PAUSE: Duration = Duration::from_millis(750);
 
-/// The task of every member; it acts while the member is cut off.
+/// The task that searches for the leader while this member has no contact with it.
 pub(crate) struct CutOffTask {
     pub(crate) raft: RaftNode,
     pub(crate) introducer: Arc<Introducer>,
     pub(crate) faults: Faults,
-    /// The silence of the leader after which the member looks for it. A leader does not notify a
-    /// member that it removes.
+    /// How long the leader may be silent before this member searches for it. A leader does not
+    /// notify a member that it removes.
     pub(crate) silence_max: Duration,
 }
 
@@ -56,23 +56,23 @@ impl CutOffTask {
     /// Introduces this node at all addresses that it knows, and then to the leader that those nodes
     /// name. Returns the leader's response.
     async fn find_leader(&self) -> Option<Introduction> {
-        let own = self.introducer.own();
+        let local = self.introducer.own();
         let configured = self.introducer.configured_members().values().map(|m| &m.raft_addr);
         let others =
-            own.members.iter().filter(|(id, _)| **id != own.id).map(|(_, address)| address);
+            local.members.iter().filter(|(id, _)| **id != local.id).map(|(_, address)| address);
         let addresses: BTreeSet<_> = others.chain(configured).collect();
-        let asked = addresses.into_iter().map(|address| self.introducer.ask(address));
-        let responses = futures::future::join_all(asked).await;
-        let mut others = responses.iter().flatten().filter(|other| other.id != own.id);
+        let requests = addresses.into_iter().map(|address| self.introducer.ask(address));
+        let responses = futures::future::join_all(requests).await;
+        let mut others = responses.iter().flatten().filter(|other| other.id != local.id);
         let address = others.find_map(|other| other.members.get(&other.leader?))?;
         let leader = self.introducer.ask(address).await.ok()?;
-        (leader.leader == Some(leader.id) && leader.id != own.id).then_some(leader)
+        (leader.leader == Some(leader.id) && leader.id != local.id).then_some(leader)
     }
 }
 
 /// Returns a message for the operator if this machine is not in the leader's membership.
-fn removal(own: &Introduction, leader: &Introduction) -> Option<String> {
-    let number = node_number(own.id);
+fn removal(local: &Introduction, leader: &Introduction) -> Option<String> {
+    let number = node_number(local.id);
     (!leader.members.keys().any(|id| node_number(*id) == number)).then(|| {
         format!(
             "node {number} was removed from its cluster, which node {} leads: stop it. To bring it back, save and then remove its data \

@@ -1,6 +1,6 @@
-//! Refuses the requests of members whose program cannot share this cluster.
+//! Refuses the requests of members whose release cannot share this cluster.
 //!
-//! Such a program cannot be trusted to exclude itself: it may predate the upgrade window, or start
+//! Such a release cannot be trusted to exclude itself: it may predate the upgrade window, or start
 //! on a directory whose settings it cannot read. The other members therefore send it no Raft
 //! messages and refuse those that it sends, as if it were down.
 
@@ -19,11 +19,12 @@ use tokio::time::{Instant, timeout};
 /// How long a vote or a heartbeat on a new connection waits for a probe of its sender. Over a
 /// longer round trip only the periodic probes are used, so that elections stay quick.
 const CHECK_WAIT: Duration = Duration::from_millis(50);
-/// How long the startup request of an unsupported release waits for that probe. Its sender waits
-/// one second for the response.
+/// How long the startup request of an unsupported release waits for a probe of its sender. Its
+/// sender waits one second for the response.
 const STARTUP_CHECK_WAIT: Duration = Duration::from_millis(500);
 
-/// The transport's handler. It passes the requests that it does not refuse to `inner`.
+/// A transport handler that refuses the requests of incompatible releases, and passes all others to
+/// `inner`.
 pub(crate) struct ProgramGate {
     pub(crate) monitor: Arc<PeerMonitor>,
     pub(crate) inner: Arc<dyn Handler>,
@@ -48,7 +49,7 @@ impl Handler for ProgramGate {
             let inner = self.inner.clone();
             return async move {
                 check(&monitor, peer, STARTUP_CHECK_WAIT).await;
-                // After a refusal, the peer would assume that no member has a log, and found a
+                // After a refusal, the peer would assume that no member has a log, and bootstrap a
                 // cluster.
                 inner.handle(peer, plane, kind, payload).await
             }
@@ -72,17 +73,17 @@ impl Handler for ProgramGate {
 }
 
 /// Returns whether the peer has dialled since its last probe. A restarted process must dial again,
-/// so a peer that has not still runs the program that was probed.
+/// so a peer that has not still runs the release that was probed.
 fn needs_check(monitor: &PeerMonitor, peer: NodeId) -> bool {
     let dialled = monitor.peers.transport.silence_of_callers(|id| id == peer);
     let probed_at = monitor.table().rows.get(&peer).and_then(|row| row.probed_at);
     probed_at.is_none_or(|at| dialled.is_some_and(|dialled| dialled < at.elapsed()))
 }
 
-/// Probes a peer for at most `wait`. The result is in the table.
-async fn check(monitor: &PeerMonitor, peer: NodeId, wait: Duration) {
+/// Probes a peer for at most `probe_timeout`. The result is recorded in the peer table.
+async fn check(monitor: &PeerMonitor, peer: NodeId, probe_timeout: Duration) {
     let sent_at = Instant::now();
-    let _ = timeout(wait, monitor.probe(peer, Probe::default())).await;
+    let _ = timeout(probe_timeout, monitor.probe(peer, Probe::default())).await;
     // Later messages on this connection do not wait again, even if the peer was silent.
     monitor.table().row(peer).probed_at = Some(sent_at);
 }

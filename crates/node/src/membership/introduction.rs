@@ -1,4 +1,4 @@
-//! Introductions between nodes that may not share a cluster yet: founding members, machines that
+//! Introductions between nodes that may not share a cluster yet: initial members, machines that
 //! lost their log, were restored or have moved, and the leader that admits them.
 
 use crate::{
@@ -45,8 +45,8 @@ pub(crate) struct Introducer {
     /// The addresses that members have announced, where the membership has others.
     moved: Mutex<BTreeMap<NodeId, Member>>,
     usage: Mutex<Usage>,
-    /// Receives a node whose cluster has this machine, while this node is the sole member of
-    /// another one.
+    /// Reports a split brain: the introduction of a node whose cluster includes this machine, while
+    /// this node is the only member of another cluster.
     apart_from: watch::Sender<Option<Introduction>>,
 }
 
@@ -55,32 +55,31 @@ impl Introducer {
         monitor: Arc<PeerMonitor>,
         configured: BTreeMap<u64, Member>,
         listening: Option<Member>,
-        apart_from: watch::Sender<Option<Introduction>>,
+        split_brain_sender: watch::Sender<Option<Introduction>>,
     ) -> Self {
-        let (visitors, moved, usage) = Default::default();
         Self {
             peers: monitor.peers.clone(),
             monitor,
             configured,
             listening,
-            visitors,
-            moved,
-            usage,
-            apart_from,
+            visitors: Mutex::default(),
+            moved: Mutex::default(),
+            usage: Mutex::default(),
+            apart_from: split_brain_sender,
         }
     }
 
-    /// Sets the usage that this node reports.
+    /// Sets what this node reports about clients' use of its chain.
     pub(crate) fn set_usage(&self, usage: Usage) {
         *self.usage.lock() = usage;
     }
 
-    /// The members in `--members`.
+    /// Returns the members in `--members`.
     pub(crate) fn configured_members(&self) -> &BTreeMap<u64, Member> {
         &self.configured
     }
 
-    /// This node, as others see it.
+    /// Returns the introduction that this node sends to others.
     pub(crate) fn own(&self) -> Introduction {
         let status = self.peers.raft.status();
         let status = status.borrow();
@@ -99,25 +98,25 @@ impl Introducer {
         }
     }
 
-    /// Asks the node at an address for its identity.
+    /// Introduces this node to the node at `address`, and returns that node's introduction.
     ///
     /// # Errors
-    /// No node of this cluster answers there; the text says what happened.
+    /// Fails if no node of this cluster responds there; the message gives the cause.
     pub(crate) async fn ask(&self, address: &str) -> io::Result<Introduction> {
         let id = self.peers.transport.identify(address).await?;
-        let own = self.own();
-        if id == own.id {
-            return Ok(own);
+        let local = self.own();
+        if id == local.id {
+            return Ok(local);
         }
         self.peers.transport.set_address(id, address);
-        // The probe records the node's program, so that an unsupported release is refused before it
+        // The probe records the node's release, so that an unsupported release is refused before it
         // becomes a member.
         let (response, _) =
-            tokio::join!(self.peers.ask(id, &own), self.monitor.probe(id, Probe::default()));
+            tokio::join!(self.peers.ask(id, &local), self.monitor.probe(id, Probe::default()));
         response.map_err(io::Error::other)
     }
 
-    /// Returns the operator's message if a node that was asked recently runs a release before the
+    /// Returns the operator's message if a recently contacted node runs a release before the
     /// upgrade window.
     pub(crate) fn refusal(&self) -> Option<String> {
         self.monitor.table().refusal()
@@ -126,11 +125,12 @@ impl Introducer {
     /// Responds to a node that introduces itself.
     pub(crate) fn respond(&self, request: &[u8]) -> Result<Bytes, HandlerError> {
         let visitor: Introduction = wire::from_json(request)?;
-        let own = self.own();
-        if own.is_apart_from(&visitor) {
+        let local = self.own();
+        if local.is_apart_from(&visitor) {
             self.apart_from.send_replace(Some(visitor.clone()));
         }
-        if let Some((known, announced)) = own.members.get(&visitor.id).zip(visitor.address.as_ref())
+        if let Some((known, announced)) =
+            local.members.get(&visitor.id).zip(visitor.address.as_ref())
             && *known != announced.raft_addr
         {
             self.moved.lock().insert(visitor.id, announced.clone());
@@ -142,22 +142,23 @@ impl Introducer {
             visitors.insert(visitor.id, visitor.address);
         }
         drop(visitors);
-        Ok(own.encode())
+        Ok(local.encode())
     }
 
-    /// Whether a node has introduced itself as one without a log.
+    /// Returns whether a node has introduced itself as one without a log.
     pub(crate) fn is_newcomer(&self, id: NodeId) -> bool {
         self.visitors.lock().contains_key(&id)
     }
 
-    /// The addresses that nodes with this number and without a log have announced.
+    /// Returns the addresses that nodes with this number and without a log have announced.
     pub(crate) fn newcomers(&self, number: u64) -> Vec<Member> {
         let visitors = self.visitors.lock();
-        let of_number = visitors.iter().filter(|(id, _)| node_number(**id) == number);
-        of_number.filter_map(|(_, address)| address.clone()).collect()
+        let matching = visitors.iter().filter(|(id, _)| node_number(**id) == number);
+        matching.filter_map(|(_, address)| address.clone()).collect()
     }
 
-    /// Takes the address that a member has announced, if the membership has another one.
+    /// Removes and returns the address that a member has announced, if it differs from the one in
+    /// the membership.
     pub(crate) fn take_move(&self, id: NodeId) -> Option<Member> {
         self.moved.lock().remove(&id)
     }

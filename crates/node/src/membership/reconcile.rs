@@ -16,12 +16,13 @@ use tokio::time::{sleep, timeout};
 /// Interval between membership checks.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// The task of every member; it acts while the member leads.
+/// The task that reconciles the membership while this member leads.
 pub(crate) struct MembershipTask {
     raft: RaftNode,
     transport: Transport,
     introducer: Arc<Introducer>,
-    /// Members that are at the membership's address, whatever `--members` says.
+    /// Members that were found at their address in the membership, although `--members` names
+    /// another one.
     settled: BTreeSet<NodeId>,
     /// The last refusal that was logged for each node, by its number.
     told: BTreeMap<u64, String>,
@@ -29,8 +30,7 @@ pub(crate) struct MembershipTask {
 
 impl MembershipTask {
     pub(crate) fn new(raft: RaftNode, transport: Transport, introducer: Arc<Introducer>) -> Self {
-        let (settled, told) = Default::default();
-        Self { raft, transport, introducer, settled, told }
+        Self { raft, transport, introducer, settled: BTreeSet::new(), told: BTreeMap::new() }
     }
 
     /// Runs until it is dropped.
@@ -100,29 +100,31 @@ impl MembershipTask {
 
     /// Probes the addresses of missing members for machines that have lost their log.
     async fn visit_missing(&mut self, status: &RaftStatus) -> Result<(), MembershipChangeError> {
-        let mut places = Vec::new();
+        let mut candidates = Vec::new();
         for missing in status.members.iter().filter(|m| m.id != status.id && is_missing(m)) {
             let number = node_number(missing.id);
-            places.push((number, missing.member.clone()));
+            candidates.push((number, missing.member.clone()));
             // A member that may only be slow is not replaced by another machine.
             if missing.answers == Some(false) {
-                places.extend(self.introducer.newcomers(number).into_iter().map(|at| (number, at)));
+                candidates
+                    .extend(self.introducer.newcomers(number).into_iter().map(|at| (number, at)));
             }
         }
         // Probe concurrently: a dead machine may time out instead of refusing the connection.
-        let found = places.iter().map(|(_, place)| self.introducer.ask(&place.raft_addr));
+        let found =
+            candidates.iter().map(|(_, addresses)| self.introducer.ask(&addresses.raft_addr));
         let found = futures::future::join_all(found).await;
-        for ((number, place), found) in places.into_iter().zip(found) {
+        for ((number, addresses), found) in candidates.into_iter().zip(found) {
             let Ok(found) = found else { continue };
             match classify(&status.view(), number, &found) {
                 Verdict::Known => {}
                 Verdict::Refuse(reason) => {
                     if self.told.insert(number, reason.clone()).as_ref() != Some(&reason) {
-                        tracing::error!(address = place.raft_addr, "{reason}");
+                        tracing::error!(address = addresses.raft_addr, "{reason}");
                     }
                 }
                 Verdict::TakeIn { instead_of } => {
-                    committed(self.raft.add_learner(found.id, place, instead_of)).await?;
+                    committed(self.raft.add_learner(found.id, addresses, instead_of)).await?;
                     self.introducer.forget(found.id);
                     self.told.remove(&number);
                     tracing::info!(

@@ -1,10 +1,10 @@
 //! Split-brain detection for a node that is the only member of its cluster although other nodes
-//! with the same cluster name exist: it was restored from a backup, or it lost its log and founded
-//! a cluster while no other member ran.
+//! with the same cluster name exist: it was restored from a backup, or it lost its log and
+//! bootstrapped a cluster while no other member ran.
 //!
-//! Such a node asks every address that it knows before it acknowledges anything, and keeps asking
-//! while it is alone. If it finds a cluster that takes precedence, it gives its own chain up and
-//! joins, unless a client has used that chain.
+//! Such a node queries every address that it knows before it acknowledges anything, and keeps
+//! querying while it is the only member. If it finds a cluster that takes precedence, it abandons
+//! its own chain and joins, unless a client has used that chain.
 
 use super::introduction::Introducer;
 use crate::{
@@ -18,11 +18,12 @@ use blockraft_storage::Store;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::{sync::watch, time::sleep};
 
-/// First pause between two rounds of questions. It doubles while no other cluster is found.
+/// Initial interval between searches for a second cluster. It doubles while no other cluster is
+/// found.
 const PAUSE_MIN: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(4);
 
-/// The task that looks for a second cluster.
+/// The task that detects a split brain by searching for a second cluster of the same name.
 pub(crate) struct SplitWatcher {
     pub(crate) store: Store,
     pub(crate) introducer: Arc<Introducer>,
@@ -30,7 +31,8 @@ pub(crate) struct SplitWatcher {
     /// names.
     pub(crate) addresses: BTreeSet<String>,
     pub(crate) raft: watch::Receiver<RaftStatus>,
-    /// The mark up to which no client has used the chain; `None` if the chain is never given up.
+    /// The mark up to which no client has used the chain; `None` if the chain must never be
+    /// abandoned.
     pub(crate) unused_at: Option<UsageMark>,
     /// A node of another cluster that has introduced itself, and whose cluster has this machine.
     pub(crate) heard_of: watch::Receiver<Option<Introduction>>,
@@ -38,8 +40,8 @@ pub(crate) struct SplitWatcher {
 }
 
 impl SplitWatcher {
-    /// Holds clients back if there are addresses to ask. Call it before the tasks that serve them
-    /// start.
+    /// Keeps this node unready until its first search has finished, if there are addresses to
+    /// query. Call it before the tasks that serve clients start.
     pub(crate) fn hold_clients(&mut self) {
         if !self.addresses.is_empty() && self.introducer.own().is_alone() {
             let text =
@@ -51,7 +53,7 @@ impl SplitWatcher {
 
     /// Completes with the error that makes the node join the other cluster.
     pub(crate) async fn run(mut self) -> NodeError {
-        let mut pause = PAUSE_MIN;
+        let mut interval = PAUSE_MIN;
         let mut member = SoleMember::default();
         let rival = loop {
             self.publish_usage();
@@ -68,11 +70,11 @@ impl SplitWatcher {
                     self.faults.set(Fault::SecondCluster, None);
                     self.faults.set(Fault::Searching, None);
                     self.publish_usage();
-                    pause = (2 * pause).min(PAUSE_MAX);
+                    interval = (2 * interval).min(PAUSE_MAX);
                 }
             }
             tokio::select! {
-                () = sleep(pause), if !self.addresses.is_empty() || self.unused_at.is_some() => {}
+                () = sleep(interval), if !self.addresses.is_empty() || self.unused_at.is_some() => {}
                 Ok(()) = self.heard_of.changed() => {}
                 else => std::future::pending().await,
             }
@@ -81,23 +83,23 @@ impl SplitWatcher {
     }
 
     /// Returns the nodes that respond at the known addresses or have introduced themselves, while
-    /// this node is alone.
+    /// this node is its cluster's only member.
     async fn search(&self) -> Vec<Introduction> {
         if !self.introducer.own().is_alone() {
             return Vec::new();
         }
-        let asked = self.addresses.iter().map(|address| self.introducer.ask(address));
-        let responses = futures::future::join_all(asked).await;
+        let requests = self.addresses.iter().map(|address| self.introducer.ask(address));
+        let responses = futures::future::join_all(requests).await;
         let visitor = self.heard_of.borrow().clone();
         responses.into_iter().flatten().chain(visitor).collect()
     }
 
     async fn yield_to(mut self, rival: u64) -> NodeError {
-        let found = format!(
+        let diagnosis = format!(
             "this node was restored or lost its log, and has a chain apart from its cluster, which node {rival} belongs to"
         );
         // From now on this chain takes no transaction.
-        self.faults.set(Fault::SecondCluster, Some(found.clone()));
+        self.faults.set(Fault::SecondCluster, Some(diagnosis.clone()));
         self.publish_usage();
         // After a crash, acknowledged transactions may be only in the log.
         let last = self.raft.borrow().last_log_index;
@@ -107,15 +109,19 @@ impl SplitWatcher {
         self.publish_usage();
         match self.unused_at {
             Some(unused_at) => {
-                crate::health::retirement::wait_until_possible(&self.store, &self.faults, &found)
-                    .await;
+                crate::health::retirement::wait_until_possible(
+                    &self.store,
+                    &self.faults,
+                    &diagnosis,
+                )
+                .await;
                 tracing::warn!(
-                    "{found}: no client has used the local chain, so it is given up and this node rejoins the cluster"
+                    "{diagnosis}: no client has used the local chain, so it is given up and this node rejoins the cluster"
                 );
                 NodeError::FoundedApart { unused_at }
             }
             None => {
-                let advice = format!("{found}: {}", NodeError::REJOIN_HINT);
+                let advice = format!("{diagnosis}: {}", NodeError::REJOIN_HINT);
                 tracing::error!("{advice}");
                 self.faults.set(Fault::SecondCluster, Some(advice));
                 std::future::pending().await
@@ -130,7 +136,7 @@ impl SplitWatcher {
     }
 }
 
-/// Returns the current usage mark of a chain.
+/// Returns a chain's current height and counters, from which later use by clients is detected.
 pub(crate) fn usage_mark(store: &Store) -> UsageMark {
     UsageMark {
         height: store.head_number(),
@@ -152,8 +158,8 @@ fn leaderless(rival: u64) -> String {
     )
 }
 
-/// Whether a cluster has built the chain, so that none of it was imported. The head decides if
-/// block 1 is no longer stored.
+/// Returns whether a cluster has built the chain, so that none of it was imported. The head decides
+/// if block 1 is no longer stored.
 pub(crate) fn is_own_chain(store: &Store) -> bool {
     let first = store.header(1).unwrap_or_else(|_| Some(store.head()));
     first.is_none_or(|first| Origin::is_marked(&first))

@@ -1,4 +1,5 @@
-//! The record of which members executed the transactions of a block, and whose outcomes were kept.
+//! The record of which members executed the transactions of a block, and whose outcomes were used
+//! in it.
 
 use blockraft_api::{LocalReason, PartReport, PartitionMapReport};
 use blockraft_primitives::{NodeId, node_number};
@@ -14,7 +15,7 @@ pub(crate) struct PlannedMap {
 }
 
 impl PlannedMap {
-    /// Returns the map with the members' numbers.
+    /// Returns the map for reports, with node numbers instead of Raft ids.
     pub(crate) fn report(&self) -> PartitionMapReport {
         PartitionMapReport {
             epoch: self.map.epoch(),
@@ -24,7 +25,8 @@ impl PlannedMap {
     }
 }
 
-/// The execution of a block on the node that built it. Indices are those of the block's candidates.
+/// The record of which members executed a block's transactions, on the node that built it. Indices
+/// are those of the block's candidates.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Dispatch {
     /// The Raft id of this node.
@@ -35,16 +37,17 @@ pub(crate) struct Dispatch {
     /// The group of each candidate that the plan covered; `None` for the fee recipient's
     /// transactions.
     pub(crate) groups: Vec<Option<TxGroup>>,
-    /// The members that ran shares, each with the ascending indices of one share.
+    /// The shares of the block's work: each has the member that executed it, and its ascending
+    /// candidate indices.
     pub(crate) parts: Vec<(NodeId, Vec<usize>)>,
     /// Ascending indices of the outcomes that went into the block.
     pub(crate) kept: Vec<usize>,
-    /// The index of each transaction of the block.
+    /// The candidate index of each transaction of the block.
     pub(crate) included: Vec<usize>,
 }
 
 impl Dispatch {
-    /// Returns the record of a block that `builder` executes alone.
+    /// Returns the record of a block that `builder` executes without other members.
     pub(crate) fn local(builder: NodeId, reason: LocalReason) -> Self {
         Self { builder, local_reason: Some(reason), ..Self::default() }
     }
@@ -115,16 +118,16 @@ impl Dispatch {
     /// Adds the kept outcomes to the metrics. Call it once the block is applied, so that discarded
     /// blocks do not count.
     pub(super) fn count_kept(&self) {
-        let mut of_others = 0;
+        let mut remote_total = 0;
         for PartReport { node_id, kept_count, .. } in self.report() {
             let kept = kept_count.unwrap_or_default();
             metrics::counter!("blockraft_execution_outcomes_kept_total", "member" => node_id.to_string())
                 .increment(kept);
             if node_id != node_number(self.builder) {
-                of_others += kept;
+                remote_total += kept;
             }
         }
-        metrics::counter!("blockraft_execution_seeds_kept_total").increment(of_others);
+        metrics::counter!("blockraft_execution_seeds_kept_total").increment(remote_total);
     }
 }
 

@@ -15,10 +15,12 @@ const STAGES: [(SerialStage, &str); 4] = [
     (SerialStage::Include, "include"),
 ];
 
-/// Nanoseconds by stage. They are kept outside the registry, which spares every entry its lookups.
+/// Total lock hold time of each stage, in nanoseconds. It is stored outside the metrics registry to
+/// avoid a lookup for every log entry.
 static TOTALS_NS: [AtomicU64; STAGES.len()] = [const { AtomicU64::new(0) }; STAGES.len()];
 
-/// A lock guard whose lifetime is added to a stage. The wait for the lock is not.
+/// A lock guard that adds its hold time to a stage's total. The time spent waiting for the lock is
+/// not counted.
 pub(crate) struct TimedGuard<G> {
     guard: G,
     stage: SerialStage,

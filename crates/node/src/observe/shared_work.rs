@@ -16,7 +16,7 @@ impl SharedWorkTotals {
         counter.fetch_add(count as u64, Ordering::Relaxed);
     }
 
-    /// The totals for the live page.
+    /// Returns the totals for the live status page.
     pub(crate) fn report(&self) -> HelpReport {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         HelpReport {

@@ -1,4 +1,4 @@
-//! The process's metrics: their registry, what each of them says, and the page that Prometheus
+//! The process's metrics: their registry, their help texts, and the page that Prometheus
 //! reads.
 
 use super::serial;
@@ -9,13 +9,13 @@ use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use metrics_process::collector::{Metrics, collect};
 use std::{sync::OnceLock, time::Duration};
 
-/// Bounds of every `_seconds` histogram: 0.1 ms to 10 s.
+/// Bucket bounds of every `_seconds` histogram: 0.1 ms to 10 s.
 const SECONDS: [f64; 16] = [
     0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5,
     5.0, 10.0,
 ];
 
-/// How often samples of histograms are added up. Until then each of them takes memory of its own.
+/// Interval at which histogram samples are aggregated. Until then, each sample occupies memory.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The help text of every metric, one per line. The `tidy.rs` test checks that every metric in the
@@ -128,7 +128,7 @@ process_virtual_memory_bytes Virtual memory size in bytes.";
 
 static HANDLE: OnceLock<PrometheusHandle> = OnceLock::new();
 
-/// Installs the registry, once a process; nodes of one process (tests) share it.
+/// Installs the metrics registry, once per process; nodes of one process (tests) share it.
 pub(crate) fn install() -> Result<PrometheusHandle, NodeError> {
     if let Some(handle) = HANDLE.get() {
         return Ok(handle.clone());
@@ -162,7 +162,8 @@ fn register_retired() {
     metrics::gauge!("blockraft_root_partition_map_epoch").set(0.0);
 }
 
-/// Adds samples up for as long as it is polled. Without it only a reader of the page would.
+/// Aggregates histogram samples periodically, for as long as it is polled. Otherwise only a scrape
+/// would aggregate them.
 pub(crate) async fn drain_samples(registry: PrometheusHandle) {
     let mut ticks = tokio::time::interval(UPKEEP_INTERVAL);
     loop {
@@ -171,7 +172,7 @@ pub(crate) async fn drain_samples(registry: PrometheusHandle) {
     }
 }
 
-/// All metrics in Prometheus' text format.
+/// Renders all metrics in Prometheus' text format.
 pub(crate) fn page(registry: &PrometheusHandle, store: &Store, codes: &CodeCache) -> String {
     for (cache, bytes) in store.cache_sizes().into_iter().chain([("block_code", codes.bytes())]) {
         metrics::gauge!("blockraft_cache_bytes", "cache" => cache).set(bytes as f64);
@@ -203,20 +204,20 @@ fn write_metric(page: &mut String, name: &str, kind: &str, samples: &[(String, f
 }
 
 /// Appends the standard process metrics.
-fn write_process(page: &mut String, used: &Metrics) {
-    let whole = |figure: Option<u64>| figure.map(|figure| figure as f64);
-    let figures = [
-        ("process_cpu_seconds_total", "counter", used.cpu_seconds_total),
-        ("process_max_fds", "gauge", whole(used.max_fds)),
-        ("process_open_fds", "gauge", whole(used.open_fds)),
-        ("process_resident_memory_bytes", "gauge", whole(used.resident_memory_bytes)),
-        ("process_start_time_seconds", "gauge", whole(used.start_time_seconds)),
-        ("process_threads", "gauge", whole(used.threads)),
-        ("process_virtual_memory_bytes", "gauge", whole(used.virtual_memory_bytes)),
+fn write_process(page: &mut String, process: &Metrics) {
+    let to_float = |value: Option<u64>| value.map(|value| value as f64);
+    let values = [
+        ("process_cpu_seconds_total", "counter", process.cpu_seconds_total),
+        ("process_max_fds", "gauge", to_float(process.max_fds)),
+        ("process_open_fds", "gauge", to_float(process.open_fds)),
+        ("process_resident_memory_bytes", "gauge", to_float(process.resident_memory_bytes)),
+        ("process_start_time_seconds", "gauge", to_float(process.start_time_seconds)),
+        ("process_threads", "gauge", to_float(process.threads)),
+        ("process_virtual_memory_bytes", "gauge", to_float(process.virtual_memory_bytes)),
     ];
-    for (name, kind, figure) in figures {
-        let Some(figure) = figure else { continue };
-        write_metric(page, name, kind, &[(String::new(), figure)]);
+    for (name, kind, value) in values {
+        let Some(value) = value else { continue };
+        write_metric(page, name, kind, &[(String::new(), value)]);
     }
 }
 
@@ -253,9 +254,9 @@ mod tests {
     #[test]
     fn process_metrics_use_standard_prometheus_names() {
         let mut page = String::new();
-        let used =
+        let process =
             Metrics { cpu_seconds_total: Some(1.25), open_fds: Some(7), ..Metrics::default() };
-        write_process(&mut page, &used);
+        write_process(&mut page, &process);
         let expected = "# HELP process_cpu_seconds_total Total user and system CPU time spent in seconds.\n\
                         # TYPE process_cpu_seconds_total counter\nprocess_cpu_seconds_total 1.25\n\n";
         assert!(page.starts_with(expected), "{page}");

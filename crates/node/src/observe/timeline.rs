@@ -29,16 +29,16 @@ use std::{
 /// Microseconds on this process's clock; zero if not measured.
 pub(crate) type Micros = u64;
 
-/// The times at which a block passed its stages.
+/// The times at which a locally built block passed each build stage.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct BuildStages {
     pub(crate) begun: Micros,
-    /// The candidates were taken from the pool.
+    /// The time at which the candidate transactions were taken from the pool.
     pub(crate) cut: Micros,
     pub(crate) executed: Micros,
-    /// The state root is known.
+    /// The time at which the state root was computed.
     pub(crate) rooted: Micros,
-    /// The log entry is written.
+    /// The time at which the log entry was encoded.
     pub(crate) encoded: Micros,
     /// The time at which the block was proposed to Raft.
     pub(crate) proposed: Micros,
@@ -49,7 +49,7 @@ pub(crate) struct BuildStages {
 pub(crate) struct BlockCommit {
     committed: Micros,
     log_index: u64,
-    /// The partitions that it changes; empty unless reports are being requested.
+    /// The partitions that the block changes; empty unless reports are being requested.
     changed: PartitionSet,
 }
 
@@ -60,9 +60,9 @@ pub(crate) struct Timelines {
     arrivals: Mutex<Arrivals>,
     /// Blocks of this node that are proposed and not applied.
     proposed: Mutex<VecDeque<(B256, BuildStages)>>,
-    /// The executions of blocks that are not applied yet, by the parent's hash.
+    /// The execution records of blocks that are not applied yet, by the parent's hash.
     dispatches: Mutex<VecDeque<(B256, Dispatch)>>,
-    /// The map of the last block that this node planned.
+    /// The partition map of the last block that this node planned.
     partition_map: Mutex<Option<PlannedMap>>,
     /// The time until which changed partitions are recorded; each report extends it.
     watched_until: AtomicU64,
@@ -70,14 +70,15 @@ pub(crate) struct Timelines {
     elections: Mutex<Elections>,
 }
 
-/// Arrival times of transactions not yet in a block. Those that are never included expire with
-/// their generation.
+/// Arrival times of transactions not yet in a block. They are held in two maps that rotate, so that
+/// transactions which are never included expire.
 #[derive(Debug, Default)]
 struct Arrivals {
     young: B256Map<Arrival>,
     old: B256Map<Arrival>,
 }
 
+/// When and how a transaction reached this node's gateway and pool.
 #[derive(Clone, Copy, Debug, Default)]
 struct Arrival {
     received: Micros,
@@ -91,18 +92,19 @@ struct Arrival {
     is_admitted_here: bool,
 }
 
+/// The recorded stage times of an applied block and its transactions.
 #[derive(Debug)]
 struct BlockTimes {
-    /// Counts the blocks since the start, from 1.
+    /// The block's position among those applied since the node started, counted from 1.
     sequence: u64,
     number: u64,
     hash: B256,
     timestamp: u64,
     gas_used: u64,
     gas_limit: u64,
-    /// The number of the member that built it.
+    /// The node number of the member that built the block.
     builder: Option<NodeId>,
-    /// The term in which it was built.
+    /// The Raft term in which the block was built.
     term: Option<u64>,
     /// `None` unless this node executed the block.
     dispatch: Option<Dispatch>,
@@ -111,7 +113,7 @@ struct BlockTimes {
     log_index: u64,
     changed: PartitionSet,
     applied: Micros,
-    /// One per transaction.
+    /// The arrival of each transaction, in block order.
     arrivals: Vec<Arrival>,
 }
 
@@ -162,10 +164,11 @@ impl Timelines {
     ) {
         let mut arrivals = self.arrivals.lock();
         for tx in transactions {
-            // Sent again: the first time counts.
+            // If a transaction is submitted again, its first arrival counts.
             arrivals.note(tx.tx_hash(), |arrival| {
                 if arrival.received == 0 {
-                    (arrival.received, arrival.recovered_by) = (at, recovered_by);
+                    arrival.received = at;
+                    arrival.recovered_by = recovered_by;
                 }
             });
         }
@@ -197,7 +200,7 @@ impl Timelines {
         proposed.push_back((hash, BuildStages { proposed: self.now(), ..stages }));
     }
 
-    /// Blocks of this node that are proposed and not applied.
+    /// Returns the number of blocks that this node has proposed and not applied yet.
     pub(crate) fn proposed_count(&self) -> usize {
         self.proposed.lock().len()
     }
@@ -217,7 +220,8 @@ impl Timelines {
     /// Notes that this node has learnt of the Raft commit of a block with these changes.
     pub(crate) fn committed(&self, log_index: u64, diff: &StateDiff) -> BlockCommit {
         let committed = self.now();
-        // Hashing the addresses delays the block, so it is done only for a watcher.
+        // Hashing the addresses delays the block, so it is done only while reports are being
+        // requested.
         let is_watched = committed < self.watched_until.load(Ordering::Relaxed);
         let accounts = if is_watched { &diff.accounts[..] } else { &[] };
         let changed = accounts.iter().map(|account| PartitionId::of(account.address).0).collect();
@@ -231,7 +235,7 @@ impl Timelines {
         let hash = block.hash();
         let build = {
             let mut proposed = self.proposed.lock();
-            let at = proposed.iter().position(|(of, _)| *of == hash);
+            let at = proposed.iter().position(|(key, _)| *key == hash);
             // Earlier proposals were never applied.
             at.and_then(|at| proposed.drain(..=at).next_back()).map(|(_, stages)| stages)
         };
@@ -287,7 +291,7 @@ impl Timelines {
 
     fn take_dispatch(&self, parent: B256) -> Option<Dispatch> {
         let mut dispatches = self.dispatches.lock();
-        let at = dispatches.iter().rposition(|(of, _)| *of == parent)?;
+        let at = dispatches.iter().rposition(|(key, _)| *key == parent)?;
         dispatches.drain(..=at).next_back().map(|(_, dispatch)| dispatch)
     }
 
@@ -357,8 +361,8 @@ impl Timelines {
     }
 }
 
-/// Enforces the limits after a block was added. Empty blocks are kept only while reports show them,
-/// and displace no others.
+/// Enforces the limits after a block was added. Empty blocks are retained only while reports show
+/// them, and displace no others.
 fn evict(blocks: &mut VecDeque<BlockTimes>) {
     if let Some(unreported) = blocks.len().checked_sub(TIMELINE_BLOCK_COUNT_MAX + 1)
         && blocks[unreported].arrivals.is_empty()
@@ -405,7 +409,7 @@ mod tests {
         Arc::new(Recovered::new_unchecked(TxEnvelope::Legacy(signed), Address::ZERO))
     }
 
-    /// A block of a member, or of a consensus client.
+    /// Returns a block built by a member in `term`, or by a consensus client if that is `None`.
     pub(super) fn block(
         number: u64,
         term: Option<u64>,
@@ -439,8 +443,8 @@ mod tests {
         timelines.record_dispatch(B256::ZERO, Dispatch { included: vec![0], ..dispatch });
         let successors = block(1, Some(2), vec![transaction(0)]);
         apply(&timelines, &successors);
-        let path = find(&timelines, &successors.hash(), 0).unwrap();
-        assert_eq!((path.executor_id, path.local_reason), (None, None));
+        let timeline = find(&timelines, &successors.hash(), 0).unwrap();
+        assert_eq!((timeline.executor_id, timeline.local_reason), (None, None));
     }
 
     #[test]
@@ -459,17 +463,17 @@ mod tests {
             encoded: now(),
             proposed: 0,
         };
-        // One that was built and came to nothing is forgotten.
+        // A proposal that was never applied is forgotten.
         timelines.record_proposal(B256::repeat_byte(1), stages);
         timelines.record_proposal(own.hash(), stages);
         apply(&timelines, &own);
         apply(&timelines, &foreign);
 
-        let path = find(&timelines, &own.hash(), 0).unwrap();
-        let members = (path.recovered_by, path.admitted_by);
+        let timeline = find(&timelines, &own.hash(), 0).unwrap();
+        let members = (timeline.recovered_by, timeline.admitted_by);
         assert_eq!(members, (Some(3), Some(1)));
-        assert_eq!((path.admit_log_index, path.block_log_index), (Some(41), Some(43)));
-        let found = path.stages;
+        assert_eq!((timeline.admit_log_index, timeline.block_log_index), (Some(41), Some(43)));
+        let found = timeline.stages;
         let seen = [
             found.received,
             found.admitted,

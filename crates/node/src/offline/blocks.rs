@@ -9,8 +9,8 @@ use crate::{
 };
 use blockraft_raft::{Security, Spawner, Transport, TransportConfig};
 
-/// Heals the blocks and the index that a scrub has found damaged, the blocks from a running member
-/// if one is given. Returns the directory and the number of healed blocks.
+/// Repairs the blocks and the index that a scrub has found damaged. The blocks are fetched from a
+/// running member, if one is given. Returns the directory and the number of repaired blocks.
 ///
 /// # Errors
 /// The member cannot be reached, or its blocks are of another chain.
@@ -32,8 +32,8 @@ pub async fn repair_blocks(
     }
     let (mut source, requests) = source_channel();
     let repairing = on_worker(move || {
-        let healed = maintenance.repair_blocks(&mut source)?;
-        Ok((maintenance, healed))
+        let repaired = maintenance.repair_blocks(&mut source)?;
+        Ok((maintenance, repaired))
     });
     let member = member.as_ref();
     let fetch = |blocks| async move {

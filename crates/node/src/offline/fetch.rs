@@ -1,4 +1,4 @@
-//! Repairs shards from another member. The repairing side runs no node; the other one does.
+//! Repairs the shards of a stopped data directory with the state of a running member.
 
 use super::{
     Maintenance, Progress, RepairReport, ScrubReport, Source,
@@ -14,7 +14,7 @@ use blockraft_raft::{Security, Spawner, Transport, TransportConfig};
 use blockraft_storage::transfer::{self, Request};
 use tokio::runtime::Handle;
 
-/// A member to fetch from.
+/// A running member from which a repair fetches state or blocks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotPeer {
     /// The peer's node number.
@@ -23,8 +23,8 @@ pub struct SnapshotPeer {
     pub address: String,
 }
 
-/// As [`super::repair`], with the state of a running member. It blocks; `runtime` carries the
-/// requests.
+/// Replaces damaged shards like [`super::repair`], with the state of a running member. It blocks
+/// the calling thread, and sends its requests on `runtime`.
 ///
 /// # Errors
 /// The peer cannot be reached, is of another cluster, or its history begins after this member's
@@ -32,10 +32,11 @@ pub struct SnapshotPeer {
 pub fn repair_from_peer(
     maintenance: &mut Maintenance,
     report: &ScrubReport,
-    (peer, security): (&SnapshotPeer, Security),
+    peer: &SnapshotPeer,
+    security: Security,
     runtime: &Handle,
-    fetched: &mut (dyn FnMut(transfer::Progress) + Send),
-    scrubbed: impl Fn(Progress) + Sync,
+    on_fetch_progress: &mut (dyn FnMut(transfer::Progress) + Send),
+    on_scrub_progress: impl Fn(Progress) + Sync,
 ) -> Result<RepairReport, NodeError> {
     let _context = runtime.enter();
     let spawner = Spawner::default();
@@ -43,7 +44,7 @@ pub fn repair_from_peer(
     let config = TransportConfig { security, ..TransportConfig::default() };
     let transport = Transport::new(*maintenance.identity(), config, spawner.clone());
     let failed = |problem: String| NodeError::PeerSnapshot { peer: peer.id, problem };
-    repair_with(maintenance, report, scrubbed, |maintenance, shards| {
+    repair_with(maintenance, report, on_scrub_progress, |maintenance, shards| {
         let id = runtime.block_on(transport.identify(&peer.address));
         let id = id.map_err(|error| failed(error.to_string()))?;
         if node_number(id) != peer.id {
@@ -61,7 +62,7 @@ pub fn repair_from_peer(
             ));
         }
         let mut source = PeerSource::new(transport.clone(), id, spawner.stop.clone());
-        let pulled = maintenance.rebuild_from(shards, &mut source, fetched);
+        let pulled = maintenance.rebuild_from(shards, &mut source, on_fetch_progress);
         pulled.map_err(|error| failed(error.to_string()))?;
         roll_forward(maintenance, 0)?;
         Ok(Source::Peer(peer.id))

@@ -11,7 +11,7 @@ use blockraft_storage::{StorageError, transfer};
 use std::{collections::BTreeSet, path::Path, thread, time::Duration};
 use tokio::runtime::Handle;
 
-/// How often it looks whether the node that has just stopped has let go of the directory.
+/// The interval between attempts to open a directory whose lock the stopping node still holds.
 const LOCK_RETRY_PAUSE: Duration = Duration::from_millis(50);
 const LOCK_RETRIES_MAX: usize = 200;
 
@@ -19,7 +19,7 @@ const LOCK_RETRIES_MAX: usize = 200;
 /// was in memory, and the trie is rebuilt when the node starts.
 ///
 /// # Errors
-/// Neither this directory nor any other member has what the state could be rebuilt from.
+/// Neither this directory nor any other member has the data to rebuild the state.
 pub async fn heal(config: ServicesConfig) -> Result<RepairReport, NodeError> {
     let runtime = Handle::current();
     on_worker(move || heal_blocking(&config, &runtime)).await
@@ -36,21 +36,30 @@ fn heal_blocking(config: &ServicesConfig, runtime: &Handle) -> Result<RepairRepo
         Ok(repaired) => return Ok(repaired),
         Err(error) => vec![error.to_string()],
     };
-    let own = node_number(maintenance.identity().node_id);
-    // Where the log says that they are, and where the operator expects them.
+    let local_id = node_number(maintenance.identity().node_id);
+    // Try the members' addresses from the log as well as those from the configuration.
     let members = survey(&maintenance)?.members.into_iter();
     let members = members.map(|(id, member)| (node_number(id), member.raft_addr));
-    let expected = config.raft.members.iter().map(|(id, member)| (*id, member.raft_addr.clone()));
-    let peers: BTreeSet<(u64, String)> = members.chain(expected).collect();
-    for (id, address) in peers.into_iter().filter(|(id, _)| *id != own) {
+    let configured = config.raft.members.iter().map(|(id, member)| (*id, member.raft_addr.clone()));
+    let peers: BTreeSet<(u64, String)> = members.chain(configured).collect();
+    for (id, address) in peers.into_iter().filter(|(id, _)| *id != local_id) {
         tracing::info!(
             peer = id,
             address,
             "downloading the state from a peer to repair this member"
         );
-        let peer = (&SnapshotPeer { id, address }, config.raft.security.clone());
+        let peer = SnapshotPeer { id, address };
+        let security = config.raft.security.clone();
         let mut log = log_progress("pulling the state");
-        match repair_from_peer(&mut maintenance, &report, peer, runtime, &mut log, |_| {}) {
+        match repair_from_peer(
+            &mut maintenance,
+            &report,
+            &peer,
+            security,
+            runtime,
+            &mut log,
+            |_| {},
+        ) {
             Ok(repaired) => return Ok(repaired),
             Err(error) => problems.push(format!("from node {id}: {error}")),
         }
@@ -82,7 +91,7 @@ fn open(datadir: &Path) -> Result<Maintenance, NodeError> {
     Ok(retry_while_locked(|| Maintenance::open(datadir, StoreOptions::default()))?)
 }
 
-/// Opens a directory once the node that has just stopped has let go of it.
+/// Opens a directory once the node that has just stopped has released its lock.
 pub(super) fn retry_while_locked<T>(
     open: impl Fn() -> Result<T, StorageError>,
 ) -> Result<T, StorageError> {

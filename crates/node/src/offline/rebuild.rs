@@ -14,9 +14,9 @@ use std::{
     sync::Arc,
 };
 
-/// Log records read at once, bytes.
+/// The size in bytes of the log records that are read at once.
 const READ_BYTES: usize = 16 << 20;
-/// Changed keys that are written to the rebuilt shards at once.
+/// The number of changed keys that are written to the rebuilt shards at once.
 const WRITE_KEYS: usize = 200_000;
 
 /// The source of rebuilt shards, besides the blocks of the log.
@@ -33,13 +33,13 @@ pub enum Source {
     Blocks,
 }
 
-/// The result of a repair.
+/// The result of repairing a directory's state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct RepairReport {
-    /// Shards that were replaced.
+    /// The indices of the shards that were replaced.
     pub shards: Vec<usize>,
-    /// From what; `None` if nothing had to be done.
+    /// The source of the rebuilt shards; `None` if no shard needed repair.
     pub source: Option<Source>,
     /// The final scrub report, of the state after the repair.
     pub report: ScrubReport,
@@ -75,41 +75,41 @@ fn place(damage: &Damage) -> String {
     Damage { problem: String::new(), ..damage.clone() }.to_string()
 }
 
-/// Replaces the shards that `report` names, or all if it names none and the root is wrong. `from`
-/// is a backup to begin with; without one it is a snapshot of an earlier release in the directory,
-/// or the genesis.
+/// Replaces the shards that `report` names, or all if it names none and the root is wrong. The
+/// rebuild starts from `backup`; without one, from an earlier release's snapshot in the directory,
+/// or from the genesis.
 ///
 /// # Errors
-/// The log does not reach back to what there is to begin with, or the result is not the chain's
-/// state; the directory is as it was then.
+/// The log does not reach back to the starting point, or the result is not the chain's state. The
+/// directory is then unchanged.
 pub fn repair(
     maintenance: &mut Maintenance,
     report: &ScrubReport,
-    from: Option<&Path>,
+    backup: Option<&Path>,
     progress: impl Fn(Progress) + Sync,
 ) -> Result<RepairReport, NodeError> {
     repair_with(maintenance, report, progress, |maintenance, shards| {
-        rebuild(maintenance, shards, from)
+        rebuild(maintenance, shards, backup)
     })
 }
 
-/// As [`repair`], by executing all stored blocks again. It takes about as long as an import of the
-/// chain.
+/// Replaces damaged shards like [`repair`], by executing all stored blocks again. It takes about as
+/// long as an import of the chain.
 ///
 /// # Errors
-/// Old blocks are pruned, or test methods have changed the state beside the blocks.
+/// Old blocks are pruned, or test methods have changed the state outside the blocks.
 pub fn repair_by_replay(
     maintenance: &mut Maintenance,
     report: &ScrubReport,
-    replayed: &mut dyn FnMut(transfer::Progress),
-    scrubbed: impl Fn(Progress) + Sync,
+    on_execute_progress: &mut dyn FnMut(transfer::Progress),
+    on_scrub_progress: impl Fn(Progress) + Sync,
 ) -> Result<RepairReport, NodeError> {
     let total = maintenance.head().number;
-    repair_with(maintenance, report, scrubbed, |maintenance, shards| {
+    repair_with(maintenance, report, on_scrub_progress, |maintenance, shards| {
         maintenance.rebuild_by_replay::<NodeError>(shards, &mut |settings, block, state| {
             let SealedBlock { header, transactions, ommers, withdrawals, .. } = block;
             let withdrawals = withdrawals.as_ref().map_or(&[][..], |list| list.as_slice());
-            replayed(transfer::Progress { done: header.number, total });
+            on_execute_progress(transfer::Progress { done: header.number, total });
             Ok(execute_block(settings.spec(), state, header, transactions, ommers, withdrawals)?
                 .diff)
         })?;
@@ -117,22 +117,23 @@ pub fn repair_by_replay(
     })
 }
 
-/// As [`repair`]; `rebuild` brings new shards to the chain's head.
+/// Replaces damaged shards like [`repair`], with those that `build_shards` builds up to the chain's
+/// head.
 pub(super) fn repair_with(
     maintenance: &mut Maintenance,
     report: &ScrubReport,
     progress: impl Fn(Progress) + Sync,
-    rebuild: impl FnOnce(&mut Maintenance, &[usize]) -> Result<Source, NodeError>,
+    build_shards: impl FnOnce(&mut Maintenance, &[usize]) -> Result<Source, NodeError>,
 ) -> Result<RepairReport, NodeError> {
-    let named: BTreeSet<usize> = report.damage.iter().filter_map(|damage| damage.shard).collect();
-    let mut shards: Vec<usize> = named.into_iter().collect();
+    let damaged: BTreeSet<usize> = report.damage.iter().filter_map(|damage| damage.shard).collect();
+    let mut shards: Vec<usize> = damaged.into_iter().collect();
     if shards.is_empty() && !report.root_matches() {
         shards = (0..maintenance.shard_count()).collect();
     }
     if shards.is_empty() {
         return Ok(RepairReport { shards, source: None, report: report.clone() });
     }
-    let source = match rebuild(maintenance, &shards) {
+    let source = match build_shards(maintenance, &shards) {
         Ok(source) => source,
         Err(error) => {
             maintenance.forget_rebuilt()?;
@@ -165,9 +166,9 @@ pub(super) fn repair_with(
 fn rebuild(
     maintenance: &mut Maintenance,
     shards: &[usize],
-    from: Option<&Path>,
+    backup: Option<&Path>,
 ) -> Result<Source, NodeError> {
-    let files: Vec<Option<PathBuf>> = match from {
+    let files: Vec<Option<PathBuf>> = match backup {
         Some(file) => vec![Some(file.to_owned())],
         None => maintenance.snapshots()?.into_iter().map(Some).chain([None]).collect(),
     };
@@ -194,7 +195,7 @@ pub(super) fn roll_forward(maintenance: &Maintenance, index: u64) -> Result<(), 
     let end = maintenance.applied().position.map_or(0, |position| position.index) + 1;
     let first = maintenance.raft_log().bounds()?.first.unwrap_or(0);
     let mut next = first.max(index + 1);
-    let mut waiting = Vec::new();
+    let mut pending = Vec::new();
     let mut keys = 0;
     while reached < head && next < end {
         let records = maintenance.raft_log().read(next..end, READ_BYTES)?;
@@ -212,11 +213,11 @@ pub(super) fn roll_forward(maintenance: &Maintenance, index: u64) -> Result<(), 
                 }
                 reached += 1;
                 keys += diff.key_count();
-                waiting.push((reached, hash, diff));
+                pending.push((reached, hash, diff));
             }
             if keys >= WRITE_KEYS {
-                maintenance.roll_forward(&waiting)?;
-                waiting.clear();
+                maintenance.roll_forward(&pending)?;
+                pending.clear();
                 keys = 0;
             }
             if reached == head {
@@ -224,7 +225,7 @@ pub(super) fn roll_forward(maintenance: &Maintenance, index: u64) -> Result<(), 
             }
         }
     }
-    maintenance.roll_forward(&waiting)?;
+    maintenance.roll_forward(&pending)?;
     if reached == head {
         return Ok(());
     }
@@ -235,7 +236,7 @@ pub(super) fn roll_forward(maintenance: &Maintenance, index: u64) -> Result<(), 
     Err(NodeError::NoSource(problem))
 }
 
-/// The blocks that a log record brings, in order.
+/// Returns the header and state diff of each block in a log record, in order.
 fn blocks_in(index: u64, record: &bytes::Bytes) -> Result<Vec<(Header, StateDiff)>, NodeError> {
     let entry = blockraft_raft::application_entry(record)
         .map_err(|source| NodeError::LogRecord { index, source })?;

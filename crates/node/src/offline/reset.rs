@@ -7,7 +7,8 @@ use blockraft_storage::Store;
 use std::path::Path;
 
 /// Retires a directory's chain, so that its node rejoins the cluster as if it had lost its disk. If
-/// `unused_at` is given and a client has used the chain since that mark, it is left unchanged.
+/// `unused_at` is given and a client has used the chain since that usage mark, the chain is left
+/// unchanged.
 pub async fn reset_to_genesis(
     datadir: &Path,
     unused_at: Option<UsageMark>,

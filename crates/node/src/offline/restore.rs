@@ -22,11 +22,11 @@ use blockraft_storage::{
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, ops::RangeInclusive, path::Path};
 
-/// The last blocks of a backup without a genesis that are searched for a chain id.
+/// The number of newest blocks that are searched for a chain id, if a backup has no genesis.
 const CHAIN_ID_BLOCK_COUNT_MAX: usize = 10_000;
 
-/// The backup that a chain was restored from. It is kept in [`MarkerFile::Restored`], because Raft
-/// replaces the backup's membership as soon as it runs.
+/// A record of the backup that a chain was restored from. It is stored in [`MarkerFile::Restored`],
+/// because Raft replaces the backup's membership as soon as it runs.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Restored {
@@ -37,7 +37,7 @@ pub(crate) struct Restored {
     pub(crate) usage: UsageMark,
 }
 
-/// The result of [`restore`].
+/// The result of restoring a data directory from a backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RestoreReport {
     /// The restored blocks, which begin with the genesis block if none is missing.
@@ -58,7 +58,8 @@ struct RestoreIntent {
 }
 
 impl Restored {
-    /// Returns the backup of a restored chain that no client has used. Deletes an outdated marker.
+    /// Returns the marker if the chain was restored from a backup and no client has used it since.
+    /// Deletes an outdated marker.
     pub(crate) fn load(datadir: &Path, store: &Store) -> Result<Option<Self>, StorageError> {
         let current = Self::of(store)?;
         if !current.members.is_empty() && !current.members.contains_key(&current.node_id) {
@@ -86,12 +87,12 @@ impl RestoreIntent {
     }
 }
 
-/// Makes a data directory from a backup. Its member is then the only one of a cluster. The call can
+/// Creates a data directory from a backup, for the only member of a new cluster. The call can
 /// be repeated until a node has run on the directory.
 ///
 /// # Errors
 /// The directory holds a chain already, or the backup is damaged or does not match `genesis`.
-/// Nothing has changed then, and there is no directory where there was none.
+/// Nothing has changed then, and no new directory is left behind.
 pub fn restore(
     datadir: &Path,
     genesis: &ClusterGenesis,
@@ -100,7 +101,11 @@ pub fn restore(
     member: Member,
     progress: &mut dyn FnMut(Progress),
 ) -> Result<RestoreReport, NodeError> {
-    let has_rules = backup.genesis().map(|own| check_rules(own, genesis)).transpose()?.is_some();
+    let has_rules = backup
+        .genesis()
+        .map(|backup_genesis| check_rules(backup_genesis, genesis))
+        .transpose()?
+        .is_some();
     if has_chain(datadir) {
         // A directory that was initialised for this restore and never used may be replaced.
         blockraft_storage::init(datadir, genesis, identity)?;

@@ -17,13 +17,13 @@ use blockraft_storage::{
 };
 use std::{path::Path, sync::Arc};
 
-/// Bytes of entries that are read from the log at once.
+/// The maximum size in bytes of the entries that are read from the log at once.
 const READ_BYTES_MAX: usize = 4 << 20;
 
 /// The backup of a retired generation.
 #[derive(Debug)]
 pub struct SavedRetired {
-    /// The file's last block and size.
+    /// The backup file's last block and size.
     pub backup: Saved,
     /// The last entry of the generation's log. Among several members, the greatest position has the
     /// most complete chain.

@@ -1,4 +1,5 @@
-//! Rehashes every subtree from the flat state and compares the root with the header's.
+//! Scrubs the state of a stopped data directory: rehashes every subtree from the flat state and
+//! compares the root with the header's.
 
 use super::{Damage, Maintenance};
 use crate::error::NodeError;
@@ -9,51 +10,52 @@ use parking_lot::Mutex;
 use rayon::prelude::*;
 use serde::Serialize;
 
-/// Partitions of the state.
+/// The number of state partitions, one for each first byte of a hashed address.
 const PARTITIONS: usize = 256;
 
-/// The progress of a scrub.
+/// The progress of an offline state scrub.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
     /// The number of finished partitions, out of 256.
     pub partitions: usize,
-    /// Accounts hashed.
+    /// The number of accounts hashed so far.
     pub accounts: usize,
-    /// Slots hashed.
+    /// The number of storage slots hashed so far.
     pub slots: usize,
 }
 
-/// The result of a scrub.
+/// The result of an offline state scrub.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ScrubReport {
-    /// The block whose state was read.
+    /// The number of the block whose state was read.
     pub block: u64,
-    /// Root of the flat state.
+    /// The state root computed from the flat state.
     pub state_root: B256,
     /// The state root in the block's header.
     pub expected_state_root: B256,
-    /// Accounts hashed.
+    /// The number of accounts that were hashed.
     pub accounts: usize,
-    /// Slots hashed.
+    /// The number of storage slots that were hashed.
     pub slots: usize,
-    /// Everything that is wrong; empty when the state is the chain's.
+    /// All damage that was found; empty if the state is intact.
     pub damage: Vec<Damage>,
 }
 
 impl ScrubReport {
-    /// Whether the flat state hashes to the header's root.
+    /// Returns whether the flat state hashes to the header's root.
     pub fn root_matches(&self) -> bool {
         self.state_root == self.expected_state_root
     }
 
-    /// Whether nothing is wrong.
+    /// Returns whether the state root matches and no damage was found.
     pub fn is_clean(&self) -> bool {
         self.root_matches() && self.damage.is_empty()
     }
 }
 
-/// Reads all shards, on the rayon pool of the caller. `progress` is called after each partition.
+/// Verifies all shards and recomputes the state root, on the caller's rayon pool. `progress` is
+/// called after each partition.
 ///
 /// # Errors
 /// Damage on disk is not an error: it is listed in the report.
@@ -114,13 +116,14 @@ fn scan_partition(maintenance: &Maintenance, prefix: u8, prefetcher: &Prefetcher
     let mut damage = Vec::new();
     let mut stream = RootStream::new(prefix);
     // An account's slots may come in several calls: it is added when the next account begins.
-    let mut open = None;
+    let mut current_account = None;
     let mut added = Ok(());
     let counts = maintenance.scan_partition(
         prefix,
         prefetcher,
         &mut |hashed, account, slots| {
-            let finished = open.replace((hashed, account)).filter(|(last, _)| *last != hashed);
+            let finished =
+                current_account.replace((hashed, account)).filter(|(last, _)| *last != hashed);
             if added.is_ok() {
                 added = finished
                     .map_or(Ok(()), |(last, account)| stream.add_account(last, &account))
@@ -131,7 +134,8 @@ fn scan_partition(maintenance: &Maintenance, prefix: u8, prefetcher: &Prefetcher
         },
         &mut damage,
     );
-    let add_last = |()| open.map_or(Ok(()), |(last, account)| stream.add_account(last, &account));
+    let add_last =
+        |()| current_account.map_or(Ok(()), |(last, account)| stream.add_account(last, &account));
     if let Err(error) = added.and_then(add_last) {
         let shard = maintenance.shard_of(prefix);
         damage

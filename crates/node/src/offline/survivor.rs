@@ -20,14 +20,14 @@ pub fn survey(maintenance: &Maintenance) -> Result<Survivor, NodeError> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Recovery {
-    /// Founds the cluster with this id, which continues the old chain.
+    /// Bootstraps a new cluster with this id, which continues the old chain.
     NewCluster(B256),
     /// Lets the only voter continue from its database, without the entries that its log has lost.
     /// Replicas leave the membership, because they may have those entries.
     AcceptLogLoss,
 }
 
-/// The record of a recovery that has begun.
+/// The marker file of a cluster recovery that has started.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct RecoveryIntent {
@@ -37,8 +37,8 @@ struct RecoveryIntent {
     last: LogPosition,
 }
 
-/// The record of a recovery that has ended. It replaces the [`RecoveryIntent`], and permits no
-/// change.
+/// The marker file of a cluster recovery that has finished. It replaces the [`RecoveryIntent`], and
+/// permits no change.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct CompletedRecovery {
@@ -48,7 +48,7 @@ struct CompletedRecovery {
     appended: LogPosition,
 }
 
-/// How far an interrupted recovery has come.
+/// The last step that an interrupted cluster recovery has completed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     Recorded,
@@ -67,7 +67,7 @@ impl Recovery {
         self.stage(datadir, maintenance, survivor).is_some()
     }
 
-    /// Returns whether this recovery has ended, and the log is as it has left it.
+    /// Returns whether this cluster recovery has finished, and the log has not changed since.
     pub fn is_complete(
         self,
         datadir: &Path,
@@ -77,7 +77,7 @@ impl Recovery {
         MarkerFile::Intent.read(datadir) == Some(self.completion(maintenance, survivor))
     }
 
-    /// Records that the recovery has ended.
+    /// Records that the cluster recovery has finished.
     pub fn complete(self, datadir: &Path, maintenance: &Maintenance) -> Result<(), NodeError> {
         let completion = self.completion(maintenance, &survey(maintenance)?);
         Ok(MarkerFile::Intent.write(datadir, &completion)?)
@@ -88,8 +88,9 @@ impl Recovery {
         CompletedRecovery { completed: self, node_id, appended: survivor.last }
     }
 
-    /// Starts or resumes the recovery. The caller calls [`Self::complete`] after its own last
-    /// step. A new cluster id is written first, which isolates the member from the old cluster.
+    /// Starts or resumes the cluster recovery. The caller calls [`Self::complete`] after its own
+    /// last step. A new cluster id is written first, which isolates the member from the old
+    /// cluster.
     pub fn run(
         self,
         datadir: &Path,
@@ -134,8 +135,8 @@ impl Recovery {
     }
 }
 
-/// Whether the member's log has lost entries, or the member has taken a new id for that reason and
-/// does not vote yet.
+/// Returns whether the member's log has lost entries, or the member has taken a new id for that
+/// reason and does not vote yet.
 pub fn has_lost_log(maintenance: &Maintenance, survivor: &Survivor) -> Result<bool, NodeError> {
     let id = maintenance.identity().node_id;
     let is_former_id = |voter: &u64| *voter != id && node_number(*voter) == node_number(id);

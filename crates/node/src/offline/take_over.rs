@@ -12,7 +12,7 @@ use std::{collections::BTreeSet, sync::Arc};
 /// The reason why a stopped directory cannot be taken over.
 #[derive(Debug, thiserror::Error)]
 pub enum TakeOverError {
-    /// The operator has named another block than the head.
+    /// The operator has named a block that is not the head.
     #[error("the last block of this directory is {} ({}), not {expected}: check --at, or import the missing blocks first", head.number, head.hash)]
     OtherHead {
         /// The directory's head.
@@ -29,7 +29,7 @@ pub enum TakeOverError {
         /// The directory's head.
         head: ForeignBlock,
     },
-    /// The chain has no foreign head.
+    /// The directory's node already builds its own blocks, so there is nothing to take over.
     #[error(
         "there is nothing to take over: a node on this directory builds its own blocks already"
     )]
@@ -48,7 +48,7 @@ pub enum TakeOverError {
         /// The number of members.
         count: usize,
     },
-    /// The log may hold foreign blocks above the head.
+    /// The log has unapplied entries, which may hold followed blocks above the head.
     #[error(
         "the node did not stop cleanly, and its log may have later blocks: start it, and run `take-over` again"
     )]
@@ -58,31 +58,35 @@ pub enum TakeOverError {
     Storage(#[from] StorageError),
 }
 
-/// Records that the blocks above the head are the cluster's own, and returns the last foreign
-/// block. A repeated call returns the same block. With `at`, that block must have this hash.
-pub fn take_over(store: &Store, at: Option<B256>) -> Result<ForeignBlock, TakeOverError> {
+/// Records that the blocks above the head are the cluster's own, and returns the old chain's last
+/// block. A repeated call returns the same block. With `expected_hash`, that block must have this
+/// hash.
+pub fn take_over(
+    store: &Store,
+    expected_hash: Option<B256>,
+) -> Result<ForeignBlock, TakeOverError> {
     let settings = store.settings();
     let head = store.head();
     let last = match settings.record().source {
         BlockSource::TakenOver(last) => last,
         _ => ForeignBlock { number: head.number, hash: head.hash() },
     };
-    if let Some(expected) = at.filter(|at| *at != last.hash) {
+    if let Some(expected) = expected_hash.filter(|expected_hash| *expected_hash != last.hash) {
         return Err(TakeOverError::OtherHead { head: last, expected });
     }
     if settings.taken_over_at().is_some() {
         return Ok(last);
     }
     check_directory(store)?;
-    if settings.is_following() && at.is_none() {
+    if settings.is_following() && expected_hash.is_none() {
         return Err(TakeOverError::Unchecked { head: last });
     }
     // The log does not have this change, so new members must pull the state.
     store.set_unlogged()?;
     let mut record =
         SettingsRecord { source: BlockSource::TakenOver(last), ..settings.record().clone() };
-    if let Some(kept) = kept_settings(store) {
-        record.add(kept);
+    if let Some(retained) = kept_settings(store) {
+        record.add(retained);
     }
     let step = AppliedStep::blank(store.applied());
     store.apply(AppliedStep { settings: Some(Arc::new(record)), ..step });
@@ -90,8 +94,8 @@ pub fn take_over(store: &Store, at: Option<B256>) -> Result<ForeignBlock, TakeOv
     Ok(last)
 }
 
-/// Checks that the head is foreign, and that no other member and no log entry can contradict the
-/// take-over.
+/// Checks that the head was imported or followed, and that no other member and no log entry can
+/// contradict the take-over.
 fn check_directory(store: &Store) -> Result<(), TakeOverError> {
     let log = store.raft_log();
     let applied = store.applied();

@@ -1,4 +1,4 @@
-//! Bits flipped in the files of a real directory.
+//! Tests of scrub, repair and restore, on real data directories whose files are damaged.
 #![expect(clippy::disallowed_methods, reason = "these tests delete files to damage a directory")]
 
 use super::{
@@ -27,7 +27,7 @@ use std::{
 const SHARDS: usize = 4;
 const FORKS: &[(&str, u64)] = &[("shanghai", 0), ("cancun", 0), ("prague", 0)];
 
-/// A directory with some blocks on disk, closed.
+/// A closed data directory with some blocks on disk, and the state that it should hold.
 struct ClosedDirectory {
     dir: tempfile::TempDir,
     head: Sealed<Header>,
@@ -36,7 +36,8 @@ struct ClosedDirectory {
 }
 
 impl ClosedDirectory {
-    /// `snapshot_at`: the block after which a backup is made and the log is cut.
+    /// Builds a chain of `blocks` blocks. After block `snapshot_at`, a backup is made and the log
+    /// is purged.
     fn new(seed: u64, blocks: u64, snapshot_at: Option<u64>) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let mut world = World::new(&dir.path().join("data"), FORKS, seed);
@@ -120,7 +121,7 @@ impl ClosedDirectory {
         (repaired.shards, repaired.source)
     }
 
-    /// A node starts over the directory and reads the state that was there before.
+    /// Asserts that a node can open the directory and reads the expected state.
     fn check_state(&self) {
         let chain = open(&self.path());
         assert_eq!(chain.store.head(), self.head);
@@ -167,7 +168,8 @@ fn scrub_reports_an_intact_directory_as_clean() {
 
 #[test]
 fn account_bit_flip_is_located_and_repaired() {
-    // Offset 0 is the address beside the key, offset 31 a byte of the balance: only the root tells.
+    // Offset 0 is the address beside the key, offset 31 a byte of the balance, whose damage only
+    // the state root reveals.
     for (seed, offset) in [(12, 0), (13, 31)] {
         let closed = ClosedDirectory::new(seed, 8, None);
         let address = closed.funded[2];
@@ -186,7 +188,7 @@ fn shard_is_rebuilt_from_a_backup_and_subsequent_log_entries() {
     let closed = ClosedDirectory::new(14, 12, Some(7));
     let address = closed.funded[0];
     closed.flip(address, 31);
-    // Only the root tells, and nothing here tells in which shard.
+    // Only the state root reveals the damage, and the purged log cannot locate its shard.
     let expected = ((0..SHARDS).collect(), Some(Source::Snapshot(closed.backup())));
     assert_eq!(closed.repair_from(Some(&closed.backup())), expected);
     closed.check_state();
@@ -210,7 +212,7 @@ fn unopenable_shard_files_are_reported_as_corrupt_and_replaced() {
     let closed = ClosedDirectory::new(15, 6, None);
     fs::remove_dir_all(closed.shard_file(1).parent().unwrap()).unwrap();
     let mut bytes = fs::read(closed.shard_file(3)).unwrap();
-    // The meta pages: what an environment begins with.
+    // Overwrite the meta pages at the start of the MDBX file.
     bytes[..3 * 4096].fill(0xaa);
     write(&closed.shard_file(3), &bytes);
     let shards: Vec<_> = closed.open().check().iter().map(|damage| damage.shard).collect();
@@ -317,11 +319,12 @@ fn shards_are_repaired_from_a_peer() {
         let mut maintenance = closed.open();
         let report = scrub(&maintenance, |_| {}).unwrap();
         assert!(repair(&mut maintenance, &report, None, |_| {}).is_err(), "the log is cut");
-        let peer = (&SnapshotPeer { id: 2, address: listening.to_string() }, Security::default());
+        let peer = SnapshotPeer { id: 2, address: listening.to_string() };
         let repaired = repair_from_peer(
             &mut maintenance,
             &report,
-            peer,
+            &peer,
+            Security::default(),
             runtime.handle(),
             &mut |_| {},
             |_| {},
@@ -360,7 +363,7 @@ fn failed_restore_leaves_no_partial_data() {
     let new = closed.dir.path().join("new");
     assert!(restored(&new, &damaged).unwrap_err().contains("is corrupt"));
     assert!(!new.exists());
-    // One that was there stays what it was.
+    // An existing directory is left unchanged.
     blockraft_storage::init(&new, &genesis, &identity).unwrap();
     assert!(restored(&new, &damaged).unwrap_err().contains("is corrupt"));
     assert_eq!(Store::open(&new).unwrap().head().number, 0);

@@ -14,7 +14,7 @@ pub(crate) struct Peers {
     pub(crate) progress: watch::Receiver<u64>,
 }
 
-/// Why a request has no response.
+/// The reason why a request to another member failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum PeerError {
     /// The request did not leave this node.
@@ -23,7 +23,7 @@ pub(crate) enum PeerError {
     /// The member refused the request, for example because its release does not know it.
     #[error(transparent)]
     Refused(TransportError),
-    /// No response arrived; the member may have carried the request out.
+    /// No response arrived; the member may have executed the request.
     #[error(transparent)]
     NoResponse(TransportError),
     /// The response does not decode.
@@ -44,7 +44,7 @@ impl From<TransportError> for PeerError {
 }
 
 impl Peers {
-    /// This member's Raft id.
+    /// Returns this member's Raft id.
     pub(crate) fn own_id(&self) -> NodeId {
         self.transport.identity().node_id
     }
@@ -67,7 +67,7 @@ impl Peers {
     }
 }
 
-/// [`Peers::ask`] for callers that run without Raft.
+/// Sends a request to a member like [`Peers::ask`], for callers that run without Raft.
 pub(crate) async fn ask<R: PeerRequest>(
     transport: &Transport,
     peer: NodeId,

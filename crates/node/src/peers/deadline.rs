@@ -24,7 +24,7 @@ const CLOCK_TIMEOUT: Duration = Duration::from_secs(1);
 /// A message of [`Kind::Deadline`], as its receiver sees it.
 #[derive(Debug)]
 pub(crate) enum DeadlineMessage {
-    /// Asks for [`clock_response`].
+    /// A request for the receiver's clock; the response is [`clock_response`].
     ReadClock,
     /// A request of another kind, which is to be served with this deadline.
     Request { deadline: Deadline, kind: Kind, payload: Bytes },
@@ -48,6 +48,7 @@ pub(crate) fn clock_response() -> Bytes {
     Bytes::copy_from_slice(&ProcessTime::now().0.to_be_bytes())
 }
 
+/// A request for the leader's clock, to which a deadline is then converted.
 struct ReadClock;
 
 impl PeerRequest for ReadClock {
@@ -128,7 +129,7 @@ pub(crate) struct PendingWrites {
     next_id: Arc<AtomicU64>,
 }
 
-/// An element of [`PendingWrites`]. Dropping it removes the element.
+/// A guard for one write in [`PendingWrites`]. Dropping it removes the write.
 #[derive(Debug)]
 pub(crate) struct PendingWrite {
     writes: PendingWrites,

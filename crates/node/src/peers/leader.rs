@@ -1,18 +1,20 @@
 //! Requests to whichever member leads, and the read barrier.
 
-use super::{PeerError, PeerRequest, Peers, barrier_here};
+use super::{PeerError, PeerRequest, Peers};
 use blockraft_api::Deadline;
+use blockraft_raft::{BarrierError, RaftNode};
 use blockraft_scheduler::{Request, Response};
+use blockraft_txpool::Refusal;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// Pause before a request is repeated, unless another leader is known earlier.
+/// Delay before a request is retried, unless another leader is known earlier.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 /// How long a request that cannot be repeated still waits for a leader that was replaced. The
 /// request itself may have caused the change.
 const DEPOSED_WAIT: Duration = Duration::from_secs(2);
 
-/// How long a follower waits for the next append to commit its last entry, before it asks the
+/// How long a follower waits for the next append to commit its last entry, before it queries the
 /// leader.
 const COMMIT_WAIT: Duration = Duration::from_millis(1);
 
@@ -21,17 +23,17 @@ pub(crate) trait LeaderRequest: PeerRequest {
     /// Whether the request may be sent again when its outcome is unknown.
     const IS_IDEMPOTENT: bool;
 
-    /// Whether a response asks for another attempt, because its sender does not lead.
+    /// Returns whether the request must be retried because the responding member does not lead.
     fn should_retry(response: &Self::Response) -> bool;
 }
 
-/// Why no leader has served a request.
+/// The reason why a request to the leader failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum LeaderError {
     /// No leader was found in time. A request that is not idempotent had no effect.
     #[error("no leader is known")]
     NoLeader,
-    /// The leader was replaced before it responded; it may have carried the request out.
+    /// The leader was replaced before it responded; it may have executed the request.
     #[error("the leader changed before it responded, and the outcome is unknown")]
     Deposed,
     /// The leader refused the request, or its response was lost.
@@ -43,13 +45,13 @@ pub(crate) enum LeaderError {
 }
 
 impl Peers {
-    /// Sends a request to the leader, or calls `here` if this node leads. Retries until `deadline`
-    /// while no leader accepts it, and also after an unknown outcome if the request is idempotent.
-    /// Any other request carries its client's [`Deadline`].
+    /// Sends a request to the leader, or calls `serve_locally` if this node leads. Retries until
+    /// `deadline` while no leader accepts it, and also after an unknown outcome if the request is
+    /// idempotent. Any other request carries its client's [`Deadline`].
     pub(crate) async fn at_leader<R: LeaderRequest, F: Future<Output = R::Response> + Send>(
         &self,
         request: &R,
-        here: impl Fn() -> F + Send + Sync,
+        serve_locally: impl Fn() -> F + Send + Sync,
         deadline: Instant,
     ) -> Result<R::Response, LeaderError> {
         let mut status = self.raft.status();
@@ -59,7 +61,7 @@ impl Peers {
             if let Some(leader) = leader {
                 let attempt = async {
                     if leader == self.own_id() {
-                        Ok(here().await)
+                        Ok(serve_locally().await)
                     } else {
                         self.ask_before(leader, request, client_deadline.as_ref())
                             .await
@@ -100,8 +102,8 @@ impl Peers {
 
     /// Completes when this member has applied every entry that was committed before the call.
     pub(crate) async fn read_barrier(&self, deadline: Instant) -> Result<(), LeaderError> {
-        let here = || barrier_here(&self.raft);
-        match self.at_leader(&Request::Barrier, here, deadline).await? {
+        let serve_locally = || barrier_here(&self.raft);
+        match self.at_leader(&Request::Barrier, serve_locally, deadline).await? {
             Response::Reached { index } => self.wait_for_index(index, deadline).await,
             _ => Err(LeaderError::NoLeader),
         }
@@ -117,14 +119,14 @@ impl Peers {
     /// Completes when this member has applied the committed entries that are in its log, or at the
     /// deadline. Under load this needs no request to the leader, unlike [`Self::read_barrier`].
     pub(crate) async fn apply_logged_entries(&self, deadline: Instant) {
-        let ask_leader = async {
+        let query_leader = async {
             sleep(COMMIT_WAIT).await;
             self.read_barrier(deadline).await
         };
         tokio::select! {
             biased;
             _ = self.wait_for_index(self.raft.last_log_index().unwrap_or(0), deadline) => {}
-            _ = ask_leader => {}
+            _ = query_leader => {}
         }
     }
 
@@ -140,6 +142,15 @@ impl Peers {
             Ok(true) => Ok(()),
             Ok(false) | Err(_) => Err(LeaderError::Behind),
         }
+    }
+}
+
+/// Serves [`Request::Barrier`] on this node.
+pub(crate) async fn barrier_here(raft: &RaftNode) -> Response {
+    match raft.barrier().await {
+        Ok(index) => Response::Reached { index },
+        Err(BarrierError::NotLeader { leader }) => Response::Refused(Refusal::NotLeader { leader }),
+        Err(_) => Response::Refused(Refusal::NotLeader { leader: None }),
     }
 }
 

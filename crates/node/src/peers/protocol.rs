@@ -10,7 +10,7 @@ use blockraft_primitives::{
     limits::{LEADER_WAIT_MS, RECOVERY_WAIT_MS, RPC_READ_TIMEOUT_MS, UNIT_ANSWER_WAIT_MS},
     node_number,
 };
-use blockraft_raft::{BarrierError, Plane, ProposeError, RaftNode};
+use blockraft_raft::{Plane, ProposeError, RaftNode};
 use blockraft_replica::EntryResult;
 use blockraft_scheduler::{Request, Response};
 use blockraft_txpool::{PoolError, Refusal};
@@ -18,10 +18,11 @@ use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
 use std::time::Duration;
 
-/// How long a member may take for a response that needs no work.
+/// How long a member may take to respond to a simple lookup, in milliseconds.
 const LOOKUP_WAIT_MS: u64 = 1000;
 
-/// The leader's verdicts on a batch, or its reason for not checking it.
+/// A future of the leader's admission result for each transaction of a batch, or of its reason for
+/// refusing the batch.
 pub(crate) type PendingVerdicts = BoxFuture<'static, Result<Vec<Result<(), PoolError>>, Refusal>>;
 
 impl PeerRequest for Request {
@@ -60,7 +61,8 @@ impl LeaderRequest for Request {
     }
 }
 
-/// The text of a JSON-RPC request. The response is the text of the JSON-RPC response.
+/// The text of a client's JSON-RPC request that is forwarded to another member. The response is the
+/// text of the JSON-RPC response.
 #[derive(Debug)]
 struct ClientCall(String);
 
@@ -102,7 +104,7 @@ impl Peers {
         .boxed()
     }
 
-    /// Asks a member to recover senders; `None` if it does not respond in time.
+    /// Requests sender recovery from a member. Returns `None` if it does not respond in time.
     pub(crate) async fn recover(
         &self,
         peer: NodeId,
@@ -115,7 +117,7 @@ impl Peers {
         }
     }
 
-    /// A payload that a consensus client sent, if this member has it.
+    /// Fetches a consensus client's payload from `peer`, if that member has it.
     pub(crate) async fn named_payload(&self, peer: NodeId, hash: B256) -> Option<NamedPayload> {
         match self.ask(peer, &Request::FetchPayload(hash)).await.ok()? {
             Response::Payload(payload) => payload.filter(|payload| payload.hash == hash),
@@ -123,7 +125,8 @@ impl Peers {
         }
     }
 
-    /// The response of the member with this number to a JSON-RPC request; `None` if there is none.
+    /// Forwards a JSON-RPC request to the member with this node number. Returns its response, or
+    /// `None` on failure.
     pub(crate) async fn call(&self, number: u64, request: String) -> Option<String> {
         let member = {
             let status = self.raft.status();
@@ -136,15 +139,6 @@ impl Peers {
                 |error| tracing::debug!(%error, "failed to relay an RPC call to another member"),
             )
             .ok()
-    }
-}
-
-/// Serves [`Request::Barrier`] on this node.
-pub(crate) async fn barrier_here(raft: &RaftNode) -> Response {
-    match raft.barrier().await {
-        Ok(index) => Response::Reached { index },
-        Err(BarrierError::NotLeader { leader }) => Response::Refused(Refusal::NotLeader { leader }),
-        Err(_) => Response::Refused(Refusal::NotLeader { leader: None }),
     }
 }
 

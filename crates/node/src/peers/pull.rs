@@ -1,5 +1,5 @@
-//! Requests for the parts of a transfer. They travel on the snapshot plane, so that they delay no
-//! other message.
+//! Requests for the parts of a state transfer. They travel on the snapshot plane, so that they
+//! delay no other message.
 //!
 //! A response is the length of the whole part (8 bytes), then its bytes from the requested offset
 //! on, as many as a chunk holds.
@@ -14,20 +14,21 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
-/// The time for one chunk of a part.
+/// Timeout for fetching one chunk of a state transfer part.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
-/// The time for a summary, which reads next to nothing.
+/// Timeout for fetching a donor's chain summary, which needs almost no disk reads.
 const SUMMARY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A request for a chunk of a part, in postcard.
+/// A request for one chunk of a state transfer part, encoded in postcard.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Pull {
     pub(crate) request: Request,
-    /// Above 0, the donor continues the part that it sent last.
+    /// The chunk's byte offset in the part. Above 0, the donor continues the part that it sent
+    /// last.
     pub(crate) offset: u64,
 }
 
-/// Why a part did not arrive.
+/// The reason why a state transfer part could not be fetched.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PullError {
     #[error(transparent)]
@@ -36,40 +37,40 @@ pub(crate) enum PullError {
     Malformed(String),
 }
 
-/// The response with the chunk of `part` at `offset`, and whether more follows.
+/// Returns the response that holds the chunk of `part` at `offset`, and whether more chunks follow.
 pub(crate) fn chunk(part: &[u8], offset: u64) -> (Bytes, bool) {
     let rest = part.get(offset as usize..).unwrap_or_default();
     let length = rest.len().min(TRANSFER_CHUNK_BYTES_MAX);
     ([&(part.len() as u64).to_be_bytes(), &rest[..length]].concat().into(), length < rest.len())
 }
 
-/// Fetches one part.
+/// Fetches one state transfer part from a donor, chunk by chunk.
 pub(crate) async fn fetch(
     transport: &Transport,
     donor: NodeId,
     request: Request,
 ) -> Result<Part, PullError> {
-    let place = format!("a response of node {}", node_number(donor));
-    let deadline = if request == Request::Summary { SUMMARY_TIMEOUT } else { CHUNK_TIMEOUT };
+    let origin = format!("a response of node {}", node_number(donor));
+    let timeout = if request == Request::Summary { SUMMARY_TIMEOUT } else { CHUNK_TIMEOUT };
     let mut bytes = Vec::new();
     loop {
         let payload = wire::to_postcard(&Pull { request, offset: bytes.len() as u64 });
-        let mut response = pull(transport, donor, payload, deadline).await?;
+        let mut response = pull(transport, donor, payload, timeout).await?;
         let total = response.try_get_u64().ok().filter(|_| !response.is_empty());
         let total = total.ok_or_else(|| {
-            PullError::Malformed(format!("the state transfer response for {place} is too short"))
+            PullError::Malformed(format!("the state transfer response for {origin} is too short"))
         })?;
         metrics::counter!("blockraft_transfer_received_bytes_total")
             .increment(response.len() as u64);
         bytes.extend_from_slice(&response);
         if bytes.len() as u64 >= total {
-            return Part::decode(&bytes, &place).map_err(|e| PullError::Malformed(e.to_string()));
+            return Part::decode(&bytes, &origin).map_err(|e| PullError::Malformed(e.to_string()));
         }
     }
 }
 
-/// Another member as the source of a copy, for a worker thread. It fetches the next range while the
-/// caller writes one.
+/// A blocking state transfer source that reads from another member, for use on a worker thread. It
+/// prefetches the next range while the caller writes one.
 #[derive(Debug)]
 pub(crate) struct PeerSource {
     transport: Transport,
@@ -96,11 +97,11 @@ impl PeerSource {
 
 impl Source for PeerSource {
     fn fetch(&mut self, request: &Request) -> Result<Part, TransferError> {
-        let sent = match self.ahead.take() {
-            Some((ahead, sent)) if ahead == *request => sent,
+        let in_flight = match self.ahead.take() {
+            Some((ahead, in_flight)) if ahead == *request => in_flight,
             _ => self.send(*request),
         };
-        let part = match self.runtime.block_on(self.stop.run_until_cancelled(sent)) {
+        let part = match self.runtime.block_on(self.stop.run_until_cancelled(in_flight)) {
             Some(Ok(fetched)) => fetched.map_err(|e| TransferError::Unavailable(e.to_string()))?,
             _ => return Err(TransferError::Unavailable("the node is stopping".to_owned())),
         };

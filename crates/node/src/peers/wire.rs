@@ -18,36 +18,36 @@ macro_rules! kinds {
         }
 
         impl Kind {
-            /// All kinds of this release.
+            /// All message kinds that this release knows.
             pub(crate) const ALL: &[Self] = &[$(Self::$name,)*];
         }
     };
 }
 
 kinds! {
-    /// [`blockraft_scheduler::Request`], which has a version and kinds of its own.
+    /// [`blockraft_scheduler::Request`], which has its own version and message types.
     Protocol = 0,
     /// An operator's change of the membership.
     Membership = 2,
     /// The identity and the cluster of a node that may not be a member yet.
     Introduction = 3,
-    /// Stored blocks, for a member that has them damaged or not at all.
+    /// A request for stored blocks, from a member whose copies are damaged or missing.
     Blocks = 12,
     /// An operator's change of the settings.
     Settings = 16,
-    /// A probe of a member's clock, fitness, program and chain.
+    /// A probe of a member's clock, fitness, features and chain.
     Fitness = 32,
-    /// Figures for the live page.
+    /// A request for the statistics that the live status page shows.
     Report = 48,
     /// A client's JSON-RPC call that only the receiving member can serve.
     Call = 53,
     /// A test method's command for a development chain.
     Development = 64,
-    /// Base values of a fork, for the log.
+    /// A fork's base values, for the leader to append to the log.
     BaseValues = 65,
-    /// Calls to a fork's upstream, from a member that has none.
+    /// Calls to a fork's upstream, relayed for a member that has no upstream URL.
     Upstream = 66,
-    /// A block of another chain whose parts the member will be asked to execute.
+    /// A block of another chain whose parts the member will be requested to execute.
     Replay = 67,
     /// A request to the leader of a cluster that follows another chain.
     Follow = 68,
@@ -66,27 +66,27 @@ impl TryFrom<u8> for Kind {
 
 /// A request to another member, with its encoding and that of its response.
 pub(crate) trait PeerRequest: Sync {
-    /// Selects the responding service.
+    /// The message kind, which selects the responding service.
     const KIND: Kind;
     /// The decoded response.
     type Response: Send;
 
-    /// How long the response may take.
+    /// Returns how long to wait for the response.
     fn timeout(&self) -> Duration;
 
-    /// The connection that carries the request.
+    /// Returns the plane, that is the connection, that carries the request.
     fn plane(&self) -> Plane {
         Plane::Data
     }
 
-    /// The request's bytes.
+    /// Encodes the request for the wire.
     fn encode(&self) -> Bytes;
 
     /// Decodes the response.
     fn decode_response(bytes: Bytes) -> Result<Self::Response, Malformed>;
 }
 
-/// Bytes that do not decode as the expected message.
+/// The error for bytes that do not decode as the expected message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct Malformed(String);
@@ -109,7 +109,7 @@ pub(crate) fn to_json(message: &impl Serialize) -> Bytes {
     serde_json::to_vec(message).expect("messages are plain data").into()
 }
 
-/// Decodes [`to_json`].
+/// Decodes a message that [`to_json`] encoded.
 pub(crate) fn from_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Malformed> {
     serde_json::from_slice(bytes).map_err(Malformed::new)
 }
@@ -119,7 +119,7 @@ pub(crate) fn to_postcard(message: &impl Serialize) -> Bytes {
     postcard::to_stdvec(message).expect("messages are plain data").into()
 }
 
-/// Decodes [`to_postcard`]. Trailing bytes are ignored.
+/// Decodes a message that [`to_postcard`] encoded. Trailing bytes are ignored.
 pub(crate) fn from_postcard<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Malformed> {
     postcard::from_bytes(bytes).map_err(Malformed::new)
 }

@@ -66,6 +66,7 @@ pub(super) fn context(
     }
 }
 
+/// The node's implementation of the RPC server's [`Backend`].
 struct NodeBackend {
     chain: Arc<Chain>,
     builder: Arc<BlockBuilder>,
@@ -165,6 +166,7 @@ impl Backend for NodeBackend {
     }
 }
 
+/// The node's implementation of [`DevelopmentBackend`], which serves the test methods.
 struct Development {
     chain: Arc<Chain>,
     service: DevelopmentService,
@@ -185,7 +187,7 @@ impl DevelopmentBackend for Development {
         self.service.clock.now().unix_ms
     }
 
-    /// The Raft id of the first member: it is drawn at random for each new log.
+    /// Returns the Raft id of the first member, which is drawn at random for each new log.
     fn chain_instance(&self) -> u64 {
         let status = self.service.peers.raft.status();
         let status = status.borrow();

@@ -60,7 +60,7 @@ pub(super) struct PeerServices {
     pub(super) introducer: Arc<Introducer>,
     pub(super) fitness: Arc<Fitness>,
     pub(super) reporter: Arc<Reporter>,
-    /// Set once clients are served.
+    /// The handler of forwarded JSON-RPC calls; set once the RPC server runs.
     pub(super) calls: Arc<OnceLock<ForwardedCallHandler>>,
 }
 
@@ -80,8 +80,8 @@ impl Handler for PeerHandler {
 }
 
 impl PeerServices {
-    /// Each arm is boxed by itself, so that a frequent request does not allocate the largest
-    /// future.
+    /// Routes a request to its service. Each arm is boxed separately, so that a frequent request
+    /// does not allocate the largest future.
     fn dispatch(
         self: Arc<Self>,
         peer: NodeId,

@@ -17,7 +17,7 @@ use tokio::{net::TcpListener, sync::watch};
 
 pub(super) use crate::offline::Restored;
 
-/// Raft and the transport below it.
+/// A started Raft node and its transport, which do not serve other members yet.
 pub(super) struct Consensus {
     pub(super) peers: Peers,
     pub(super) restored: Option<Restored>,
@@ -76,14 +76,14 @@ impl Consensus {
         })
     }
 
-    /// Starts serving other members; `data` handles all non-Raft requests.
+    /// Starts serving other members; `data_handler` handles all non-Raft requests.
     pub(super) fn serve(
         self,
         monitor: Arc<PeerMonitor>,
-        data: Arc<dyn Handler>,
+        data_handler: Arc<dyn Handler>,
     ) -> Result<(), NodeError> {
         let Self { peers, listener, address, .. } = self;
-        let gate = ProgramGate { monitor, inner: peers.raft.handler(data) };
+        let gate = ProgramGate { monitor, inner: peers.raft.handler(data_handler) };
         let served = peers.transport.serve(listener, Arc::new(gate));
         served.map(drop).map_err(|source| NodeError::Listen { address, source })
     }

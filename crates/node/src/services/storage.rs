@@ -18,7 +18,7 @@ use tokio::{sync::oneshot, time::Instant};
 /// How long startup waits for the directory lock. A killed process holds it until the kernel has
 /// cleaned it up, which may be after its replacement starts.
 const LOCK_PATIENCE: Duration = Duration::from_secs(5);
-/// Pause between two attempts.
+/// Delay between attempts to lock the data directory.
 const LOCK_RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 const OPENING_ENDED: NodeError = NodeError::TaskEnded("database opening task");
@@ -47,7 +47,7 @@ pub(super) async fn open(
         let is_driven = chain_mode(&config, &store) == ChainMode::ConsensusClient;
         if is_driven && options.history_blocks < ENGINE_REORG_BLOCK_COUNT_MAX {
             let got = options.history_blocks;
-let expected = ENGINE_REORG_BLOCK_COUNT_MAX;
+            let expected = ENGINE_REORG_BLOCK_COUNT_MAX;
             return Err(NodeError::ShortHistory { got, expected });
         }
         check_source(&config, &store)?;
@@ -92,7 +92,7 @@ let expected = ENGINE_REORG_BLOCK_COUNT_MAX;
 }
 
 /// Refuses two sources of blocks, and warns if a chain whose blocks came from a consensus client is
-/// about to get its own.
+/// about to be continued with locally built blocks.
 fn check_source(config: &ServicesConfig, store: &Store) -> Result<(), NodeError> {
     let mode = chain_mode(config, store);
     let head = store.head();
@@ -125,10 +125,10 @@ fn trie_memory_bytes(config: &ServicesConfig) -> usize {
 async fn open_store(
     datadir: &Path,
     options: StoreOptions,
-    patience: Duration,
+    lock_timeout: Duration,
     spawner: &Spawner,
 ) -> Result<Store, NodeError> {
-    let deadline = Instant::now() + patience;
+    let deadline = Instant::now() + lock_timeout;
     loop {
         let datadir = datadir.to_owned();
         let opening = spawner.tasks.spawn_blocking(move || Store::open_with(&datadir, options));
@@ -141,7 +141,7 @@ async fn open_store(
     }
 }
 
-/// The thread that persists, and the ways to talk to it.
+/// The handle of the thread that writes applied blocks to disk.
 #[derive(Debug)]
 pub(super) struct Persister {
     pub(super) persistence: Arc<Persistence>,
@@ -177,7 +177,7 @@ impl Persister {
         (&mut self.failed).await.unwrap_or(NodeError::TaskEnded("persister thread"))
     }
 
-    /// Writes the rest, and waits for the end of the thread.
+    /// Persists the remaining blocks, and waits for the thread to exit.
     pub(super) async fn stop(self) {
         self.persistence.stop();
         // A panic of that thread has been reported already.
@@ -196,15 +196,16 @@ mod tests {
         let path = dir.path().join("data");
         let before = World::new(&path, &[("shanghai", 0)], 0);
         let spawner = Spawner::default();
-        let open = |patience| open_store(&path, StoreOptions::default(), patience, &spawner);
+        let open =
+            |lock_timeout| open_store(&path, StoreOptions::default(), lock_timeout, &spawner);
 
         let refused = open(Duration::ZERO).await.unwrap_err().to_string();
         assert!(refused.contains("in use by another process"), "{refused}");
-        let leave = async {
+        let release_lock = async {
             tokio::time::sleep(LOCK_RETRY_PAUSE).await;
             drop(before);
         };
-        let (opened, ()) = tokio::join!(open(Duration::from_secs(600)), leave);
+        let (opened, ()) = tokio::join!(open(Duration::from_secs(600)), release_lock);
         assert_eq!(opened.unwrap().head().number, 0);
     }
 }

@@ -61,23 +61,25 @@ pub(super) struct Tasks {
     pub(super) mode: ChainMode,
     pub(super) raft: RaftNode,
     pub(super) peers: Peers,
-    /// The methods that other members may call for their clients; set when the RPC server starts.
+    /// The handler of JSON-RPC calls that other members forward for their clients; set when the RPC
+    /// server starts.
     pub(super) calls: Arc<OnceLock<ForwardedCallHandler>>,
-    /// Takes transactions from clients.
+    /// The gateway's queue of transactions from clients.
     pub(super) submissions: mpsc::Sender<Submission>,
     pub(super) cluster: watch::Receiver<ClusterStatus>,
     pub(super) reporter: Arc<Reporter>,
     pub(super) producer: ProducerHandle,
     pub(super) scrub_failed: oneshot::Receiver<NodeError>,
     pub(super) founded_apart: oneshot::Receiver<NodeError>,
-    /// Takes the commands of test methods; `None` unless this is a development chain.
+    /// The service that executes the commands of test methods; `None` unless this is a development
+    /// chain.
     pub(super) development: Option<DevelopmentService>,
     pub(super) replayer: Arc<Replayer>,
     pub(super) follow: Arc<FollowService>,
     pub(super) settings: SettingsService,
 }
 
-/// The inputs that all steps of a start share.
+/// Spawns a member's tasks, and holds the inputs that they share.
 struct Launcher<'a> {
     config: &'a ServicesConfig,
     builder: &'a Arc<BlockBuilder>,
@@ -95,22 +97,28 @@ impl Tasks {
         config: &ServicesConfig,
         builder: &Arc<BlockBuilder>,
         persistence: &Arc<Persistence>,
-        (consensus, sources): (Consensus, Sources),
+        consensus: Consensus,
+        sources: Sources,
         spawner: &Spawner,
     ) -> Result<Self, NodeError> {
         let chain = &builder.chain;
         let peers = consensus.peers.clone();
         let mode = chain_mode(config, &chain.store);
         let faults = Faults::default();
-        let source = (mode, sources.has_url());
-        let monitor =
-            Arc::new(PeerMonitor::new(chain.clone(), source, peers.clone(), faults.clone()));
+        let has_upstream = sources.has_url();
+        let monitor = Arc::new(PeerMonitor::new(
+            chain.clone(),
+            mode,
+            has_upstream,
+            peers.clone(),
+            faults.clone(),
+        ));
         spawner.spawn_critical("peer monitor", monitor.clone().run());
         let launcher =
             Launcher { config, builder, chain, peers: &peers, spawner, mode, faults, monitor };
 
-        let (introducer, split) = launcher.start_membership(consensus.restored.as_ref());
-        let founded_apart = launcher.start_watch_for_other_chains(split);
+        let (introducer, split_brain) = launcher.start_membership(consensus.restored.as_ref());
+        let divergence_failure = launcher.start_watch_for_other_chains(split_brain);
         let cluster = launcher.start_status();
         launcher.start_transfers(&consensus, &cluster);
         let fitness = launcher.start_fitness(persistence);
@@ -161,7 +169,7 @@ impl Tasks {
             reporter,
             producer,
             scrub_failed,
-            founded_apart,
+            founded_apart: divergence_failure,
             follow,
             settings,
             development: (mode == ChainMode::Development).then_some(development),
@@ -187,17 +195,17 @@ impl Launcher<'_> {
         spawn_guarded(self.spawner, "leadership task", recording);
     }
 
-    /// Starts the tasks that found a cluster, reconcile its membership and find a lost leader. Also
-    /// returns the task that looks for a second cluster, which holds clients back from now on.
+    /// Starts the tasks that bootstrap a cluster, reconcile its membership and find a lost leader.
+    /// Also returns the task that looks for a second cluster, which holds clients back from now on.
     fn start_membership(&self, restored: Option<&Restored>) -> (Arc<Introducer>, SplitWatcher) {
         let options = &self.config.raft;
         let Peers { raft, transport, .. } = self.peers;
-        let (apart_from, heard_of) = watch::channel(None);
+        let (split_brain_sender, split_brain_receiver) = watch::channel(None);
         let configured = options.members.iter().cloned().collect();
         let introducer =
-            Introducer::new(self.monitor.clone(), configured, self.listening(), apart_from);
+            Introducer::new(self.monitor.clone(), configured, self.listening(), split_brain_sender);
         let introducer = Arc::new(introducer);
-        let founding = FoundingTask {
+        let bootstrap = FoundingTask {
             raft: raft.clone(),
             transport: transport.clone(),
             introducer: introducer.clone(),
@@ -206,16 +214,16 @@ impl Launcher<'_> {
             is_founder: options.bootstrap,
             is_standalone: options.is_standalone || self.mode == ChainMode::ReadOnly,
         };
-        spawn_guarded(self.spawner, "founding task", founding.run());
+        spawn_guarded(self.spawner, "founding task", bootstrap.run());
         let reconcile = MembershipTask::new(raft.clone(), transport.clone(), introducer.clone());
         spawn_guarded(self.spawner, "membership task", reconcile.run());
-        let cut_off = CutOffTask {
+        let leader_discovery = CutOffTask {
             raft: raft.clone(),
             introducer: introducer.clone(),
             faults: self.faults.clone(),
             silence_max: Duration::from_millis(2 * options.election_ms),
         };
-        spawn_guarded(self.spawner, "leader discovery task", cut_off.run());
+        spawn_guarded(self.spawner, "leader discovery task", leader_discovery.run());
 
         // A backup can be restored again, but an imported chain or a consensus client's chain may
         // be the only copy.
@@ -227,20 +235,20 @@ impl Launcher<'_> {
                 ..UsageMark::default()
             }),
         };
-        let mut split = SplitWatcher {
+        let mut split_brain = SplitWatcher {
             raft: raft.status(),
             store: self.chain.store.clone(),
             introducer: introducer.clone(),
             addresses: self.other_addresses(restored),
             unused_at: unused_at.filter(|_| self.mode.builds_blocks()),
-            heard_of,
+            heard_of: split_brain_receiver,
             faults: self.faults.clone(),
         };
-        split.hold_clients();
-        (introducer, split)
+        split_brain.hold_clients();
+        (introducer, split_brain)
     }
 
-    /// The addresses that this node listens at, if they name one host.
+    /// Returns the addresses that this node listens at, if they name one host.
     fn listening(&self) -> Option<Member> {
         let raft = self.config.raft.listen;
         let mut rpc = self.config.rpc.listen;
@@ -251,28 +259,32 @@ impl Launcher<'_> {
         (!raft.ip().is_unspecified()).then_some(member)
     }
 
-    /// The addresses of the other members in `--members`, and in a backup that was restored at one
-    /// of its members' addresses. A backup that is restored elsewhere is a copy beside its cluster.
+    /// Returns the addresses of the other members in `--members`, and in a backup that was restored
+    /// at one of its members' addresses. A backup that is restored elsewhere is a copy beside its
+    /// cluster.
     fn other_addresses(&self, restored: Option<&Restored>) -> BTreeSet<String> {
         let status = self.peers.raft.status().borrow().clone();
-        let own = status.members.iter().find(|member| member.id == status.id);
-        let is_own =
-            |member: &Member| own.is_some_and(|own| own.member.raft_addr == member.raft_addr);
+        let local = status.members.iter().find(|member| member.id == status.id);
+        let is_local =
+            |member: &Member| local.is_some_and(|local| local.member.raft_addr == member.raft_addr);
         let former = restored
             .map(|restored| &restored.members)
-            .filter(|members| members.values().any(is_own));
+            .filter(|members| members.values().any(is_local));
         let former = former
             .into_iter()
             .flat_map(|members| members.values())
-            .filter(|member| !is_own(member));
+            .filter(|member| !is_local(member));
         let configured =
             self.config.raft.members.iter().filter(|(number, _)| *number != node_number(status.id));
         let others = configured.map(|(_, member)| member).chain(former);
         others.map(|member| member.raft_addr.clone()).collect()
     }
 
-    /// Starts the task that ends the node when its chain is not its cluster's.
-    fn start_watch_for_other_chains(&self, split: SplitWatcher) -> oneshot::Receiver<NodeError> {
+    /// Starts the task that stops the node when its chain is not its cluster's.
+    fn start_watch_for_other_chains(
+        &self,
+        split_brain: SplitWatcher,
+    ) -> oneshot::Receiver<NodeError> {
         let outvoted = OutvotedTask {
             chain: self.chain.clone(),
             monitor: self.monitor.clone(),
@@ -281,7 +293,7 @@ impl Launcher<'_> {
         let (failed, failure) = oneshot::channel();
         spawn_guarded(self.spawner, "split-brain detection task", async move {
             let error = tokio::select! {
-                error = split.run() => error,
+                error = split_brain.run() => error,
                 error = outvoted.run() => error,
             };
             // Without a receiver the node is stopping already.
@@ -332,7 +344,7 @@ impl Launcher<'_> {
         settings
     }
 
-    /// Starts the task that runs units of work for other members.
+    /// Starts the task that executes work units for other members.
     fn start_executor(&self) -> ExecutorHandle {
         let node_id = self.peers.own_id();
         let (handle, queue) = ExecutorHandle::channel(node_id);
@@ -445,12 +457,12 @@ impl Launcher<'_> {
         scrub_failed
     }
 
-    /// Starts the task that seals, scrubs and heals the stored blocks.
+    /// Starts the task that seals, scrubs and repairs the stored blocks.
     fn start_block_keeper(&self) {
         let store = self.chain.store.clone();
         let peers = self.peers.clone();
-        let keeper = BlockKeeper { store, peers, spawner: self.spawner.clone() };
-        self.spawner.spawn_critical("block maintenance", keeper.run());
+        let maintenance = BlockKeeper { store, peers, spawner: self.spawner.clone() };
+        self.spawner.spawn_critical("block maintenance", maintenance.run());
     }
 
     /// Starts the task that serves operators' commands.

@@ -6,14 +6,14 @@ use blockraft_primitives::SettingsChange;
 use blockraft_replica::Origin;
 use blockraft_storage::Store;
 
-/// The maker of a chain's next blocks.
+/// The party that produces a chain's next blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BlockMaker {
-    /// This cluster.
+    /// This cluster builds the blocks.
     Own,
-    /// A consensus client.
+    /// A consensus client supplies the blocks through the Engine API.
     ConsensusClient,
-    /// The signers of a followed or imported chain.
+    /// The PoA signers of a followed or imported chain.
     Signers,
     /// A followed BlockRaFT cluster, whose settings replace the local ones.
     Cluster,
@@ -25,18 +25,18 @@ pub(super) enum BlockMaker {
 }
 
 impl BlockMaker {
-    /// Returns the maker for a node that started in `mode`. A followed cluster is assumed to serve
-    /// its settings.
+    /// Returns the block producer for a node that started in `mode`. A followed cluster is assumed
+    /// to serve its settings.
     pub(super) fn of(store: &Store, mode: ChainMode) -> Self {
         let settings = store.settings();
         let head = store.head();
         let is_following = settings.expects_foreign_blocks(mode == ChainMode::Follower);
-        let is_clusters =
+        let is_blockraft_chain =
             Origin::is_marked(&head) && settings.spec().foreign_engine(&head).is_none();
         match mode {
             ChainMode::ConsensusClient => Self::ConsensusClient,
             _ if !is_following && mode != ChainMode::ReadOnly => Self::Own,
-            _ if is_clusters => Self::Cluster,
+            _ if is_blockraft_chain => Self::Cluster,
             _ if settings.spec().signers().is_some() => Self::Signers,
             _ => Self::Network,
         }
@@ -106,10 +106,10 @@ mod tests {
 
     #[test]
     fn chain_setting_changes_are_accepted_or_rejected_depending_on_who_produces_blocks() {
-        let makers = [Own, ConsensusClient, Signers, Network, Cluster, ClusterWithoutSettings];
+        let producers = [Own, ConsensusClient, Signers, Network, Cluster, ClusterWithoutSettings];
         let blobs = json!({ "target": 1, "max": 2, "baseFeeUpdateFraction": 3 });
-        // One character for each maker: `+` is accepted, `-` is refused, `h` is accepted only while
-        // following is halted.
+        // One character for each kind of producer: `+` is accepted, `-` is refused, `h` is accepted
+        // only while following is halted.
         for (change, expected) in [
             (json!({ "gasLimit": 1 }), "++++-+"),
             (json!({ "minPriorityFee": 1 }), "++++-+"),
@@ -128,8 +128,8 @@ mod tests {
             (json!({ "deployers": AllowlistChange::Any }), "++++++"),
         ] {
             let change: SettingsChange = serde_json::from_value(change).unwrap();
-            let got = makers.map(|maker| {
-                match [false, true].map(|is_halted| maker.refusal(&change, is_halted)) {
+            let got = producers.map(|producer| {
+                match [false, true].map(|is_halted| producer.refusal(&change, is_halted)) {
                     [None, None] => '+',
                     [_, None] => 'h',
                     _ => '-',

@@ -25,7 +25,7 @@ use rayon::{
 };
 use std::sync::Arc;
 
-/// Approximate number of a block's transactions whose gas the cost model gets.
+/// Approximate number of transactions per block whose gas used is sampled for the cost model.
 const GAS_SAMPLE: usize = 256;
 
 /// The speculative outcomes of a block's transactions, computed before the block is built.
@@ -38,7 +38,7 @@ pub(crate) struct RemoteOutcomes {
     samples: CostSamples,
 }
 
-/// A share that this node has run.
+/// A share of a block's transactions that this node has executed, with its outcomes.
 #[derive(Debug)]
 struct OwnShare {
     indices: Vec<usize>,
@@ -46,7 +46,7 @@ struct OwnShare {
     time: RunTime,
 }
 
-/// The work that one thread of this node has done for a job.
+/// The outcomes that one worker thread has computed or decoded for a distributed block.
 #[derive(Debug, Default)]
 struct ThreadWork {
     own: Vec<OwnShare>,
@@ -54,7 +54,7 @@ struct ThreadWork {
     decoded: Vec<(u32, Vec<(usize, Outcome)>)>,
 }
 
-/// Measurements for the cost model.
+/// Execution times measured for the planner's cost model.
 #[derive(Debug, Default)]
 pub(crate) struct CostSamples {
     /// This node's shares, and how long each took one thread.
@@ -62,17 +62,18 @@ pub(crate) struct CostSamples {
 }
 
 impl CostSamples {
-    /// Returns the planner's feedback on an executed block. `alone` is its duration, which is used
-    /// if it was not distributed.
+    /// Returns the planner's feedback on an executed block. `local_time` is its duration, which is
+    /// used if it was not distributed.
     pub(crate) fn into_feedback(
         self,
         dispatch: &Dispatch,
         receipts: &[Receipt],
         writes: Vec<Write>,
-        alone: RunTime,
+        local_time: RunTime,
     ) -> BlockFeedback {
         let Dispatch { included, parts, kept, .. } = dispatch;
-        let own = if self.own.is_empty() { vec![(included.clone(), alone)] } else { self.own };
+        let local_shares =
+            if self.own.is_empty() { vec![(included.clone(), local_time)] } else { self.own };
         let step = (receipts.len() / GAS_SAMPLE).max(1);
         let gas_used = included.iter().copied().zip(gas_used_of(receipts)).step_by(step).collect();
         let ran = parts.iter().flat_map(|(_, indices)| indices);
@@ -80,7 +81,7 @@ impl CostSamples {
             .filter(|index| included.binary_search(index).is_ok())
             .map(|index| (*index, kept.binary_search(index).is_ok()))
             .collect();
-        BlockFeedback { gas_used, writes, own, outcomes }
+        BlockFeedback { gas_used, writes, own: local_shares, outcomes }
     }
 }
 
@@ -114,8 +115,8 @@ struct UnlearnedBlock {
 }
 
 impl Distributor {
-    /// Creates the distributor of a node that runs blocks on `threads` threads. Call it within the
-    /// runtime that its messages travel in.
+    /// Creates the distributor of a node that runs blocks on `threads` threads. Must be called
+    /// within the tokio runtime that is to send its requests.
     pub(crate) fn new(
         peers: Peers,
         spawner: Spawner,
@@ -134,25 +135,26 @@ impl Distributor {
         Self { runner: JobRunner::new(peers, spawner, tracker), deferred: Arc::default() }
     }
 
-    /// Follows members, leadership and applied blocks, until the node stops.
+    /// Tracks changes of membership, leadership and the head until the node stops.
     pub(crate) async fn follow(self, watcher: ClusterWatcher) {
         self.runner.follow(watcher).await;
     }
 
-    /// Sets the voters directly, instead of through [`Self::follow`]: payloads need no leader.
+    /// Sets the remote voters directly, instead of through [`Self::follow`]. That suffices for
+    /// payloads, which need no leader.
     pub(crate) fn set_members(&self, others: Vec<NodeId>) {
         self.runner.event(JobEvent::Role { leading: None, others });
     }
 
     /// Runs a block's transactions on this node and other members, if distributing them is
     /// predicted to be faster; else returns no outcomes. Also returns which member ran what.
-    /// `run_own` runs the transactions at some indices here, on each of the `workers`. Late members
-    /// do not delay the return beyond a limit.
+    /// `run_local` executes the transactions at the given indices, and is called on each of the
+    /// `workers`. Late members do not delay the return beyond a limit.
     pub(crate) fn run(
         &self,
         work: impl FnOnce() -> BlockWork,
         workers: &ThreadPool,
-        run_own: impl Fn(&[usize]) -> Result<Vec<(usize, Outcome)>, ExecutionError> + Sync,
+        run_local: impl Fn(&[usize]) -> Result<Vec<(usize, Outcome)>, ExecutionError> + Sync,
     ) -> (RemoteOutcomes, Dispatch) {
         let builder = self.runner.node_id;
         if let Some(reason) = self.runner.with_tracker(|tracker| tracker.decline()) {
@@ -176,7 +178,7 @@ impl Distributor {
         let mut outcomes = RemoteOutcomes::default();
         let mut decoded = Vec::new();
         while self.wait(job) {
-            for work in workers.broadcast(|_| self.run_shares(job, &run_own)) {
+            for work in workers.broadcast(|_| self.run_shares(job, &run_local)) {
                 decoded.extend(work.decoded);
                 for share in work.own {
                     outcomes.decoded.extend(share.outcomes);
@@ -198,12 +200,13 @@ impl Distributor {
         self.runner.with_tracker(|tracker| tracker.decline()).map_or(LocalReason::Light, Into::into)
     }
 
-    /// Waits on the thread that makes the block, not on a worker.
+    /// Waits for another local share, and returns `false` once the job is closed. It runs on the
+    /// thread that builds the block, not on a worker.
     fn wait(&self, job: JobId) -> bool {
         let waiting = Stopwatch::start();
-        let has_own = self.runner.wait(job);
+        let has_local_share = self.runner.wait(job);
         waiting.record_stage("gather");
-        has_own
+        has_local_share
     }
 
     /// Runs this node's shares on one thread, until none is left. Results that arrive meanwhile are
@@ -231,7 +234,7 @@ impl Distributor {
         work
     }
 
-    /// Plans a block that this node runs alone.
+    /// Plans the execution of a block that is not distributed.
     pub(crate) fn plan_local(&self, transactions: &[Transaction]) -> LocalPlan {
         self.learn_deferred();
         self.runner.with_tracker(|tracker| tracker.plan_local(transactions))
@@ -242,8 +245,8 @@ impl Distributor {
         self.runner.with_tracker(|tracker| tracker.learn(transactions, feedback));
     }
 
-    /// Keeps an executed block for [`Self::learn_deferred`], which runs before the next block is
-    /// planned at the latest.
+    /// Saves an executed block's feedback for [`Self::learn_deferred`], which runs before the next
+    /// block is planned at the latest.
     pub(crate) fn defer_learning(&self, transactions: &[Transaction], feedback: BlockFeedback) {
         *self.deferred.lock() =
             Some(UnlearnedBlock { transactions: transactions.to_vec(), feedback });
@@ -258,7 +261,7 @@ impl Distributor {
         }
     }
 
-    /// Publishes the counters of units and decisions.
+    /// Publishes the counters of work units and distribution decisions.
     pub(crate) fn publish_metrics(&self) {
         self.runner.with_tracker(|tracker| publish_metrics(tracker));
     }
@@ -294,13 +297,13 @@ fn decode_share(result: ShareResult) -> Vec<(usize, Outcome)> {
         Vec::new()
     });
     let in_block =
-        |(place, outcome): (usize, Outcome)| Some((*result.indices.get(place)?, outcome));
+        |(index, outcome): (usize, Outcome)| Some((*result.indices.get(index)?, outcome));
     outcomes.into_iter().filter_map(in_block).collect()
 }
 
 fn disagreement(evidence: &Evidence) -> Disagreement {
     let Evidence { fence, transactions, answers } = evidence;
-    let answer = |(node, outcomes): &(NodeId, alloy_primitives::Bytes)| DisagreementAnswer {
+    let to_result = |(node, outcomes): &(NodeId, alloy_primitives::Bytes)| DisagreementAnswer {
         node: *node,
         outcomes: outcomes.clone(),
     };
@@ -310,6 +313,6 @@ fn disagreement(evidence: &Evidence) -> Disagreement {
         block_number: fence.height,
         parent_hash: fence.parent,
         transactions: transactions.clone(),
-        answers: answers.iter().map(answer).collect(),
+        answers: answers.iter().map(to_result).collect(),
     }
 }

@@ -1,5 +1,5 @@
-//! The shell around a [`JobTracker`]: it sends units to members, hands their answers to
-//! the tracker, and holds results until the thread that makes the block takes them.
+//! The shell around a [`JobTracker`]: it sends work units to members, passes their responses to the
+//! tracker, and holds results until the thread that builds the block takes them.
 
 use crate::{clock::Clock, peers::Peers, sharing::watcher::ClusterWatcher};
 use blockraft_primitives::{NodeId, node_number};
@@ -17,7 +17,7 @@ use std::{
 };
 use tokio::runtime::Handle;
 
-/// Runs the jobs of a [`JobTracker`].
+/// Performs the commands of a [`JobTracker`]. A job is the distributed execution of one block.
 pub(crate) struct JobRunner {
     pub(super) node_id: NodeId,
     peers: Peers,
@@ -35,19 +35,20 @@ struct RunnerState {
     wake: Option<Micros>,
 }
 
-/// The job of the block that is being made.
+/// The state of the distributed execution of the block that is being built.
 struct RunningJob {
     id: JobId,
-    /// This node's shares that it has not begun with.
+    /// The local shares that have not been started, each with its transaction indices.
     own: VecDeque<(u32, Vec<usize>)>,
     /// Results of other members that have not been taken yet.
     results: Vec<ShareResult>,
-    /// The members that have done shares, or are doing them here.
+    /// The executing member and the transaction indices of each share that has a remote result or
+    /// was started locally.
     executors: BTreeMap<u32, (NodeId, Vec<usize>)>,
     closed: bool,
 }
 
-/// Another member's result for a share.
+/// Another member's result for its share of a block's transactions.
 #[derive(Debug)]
 pub(crate) struct ShareResult {
     pub(super) share: u32,
@@ -64,7 +65,7 @@ impl fmt::Debug for JobRunner {
 }
 
 impl JobRunner {
-    /// Creates a runner. Call it within the runtime that its messages travel in.
+    /// Creates a runner. Must be called within the tokio runtime that is to send its requests.
     pub(crate) fn new(peers: Peers, spawner: Spawner, tracker: JobTracker) -> Arc<Self> {
         Arc::new(Self {
             node_id: peers.own_id(),
@@ -77,20 +78,21 @@ impl JobRunner {
         })
     }
 
-    /// Tells the tracker about members, leadership and applied blocks, until the node stops.
+    /// Notifies the tracker of changes of membership, leadership and the head until the node stops.
     pub(crate) async fn follow(self: Arc<Self>, watcher: ClusterWatcher) {
         let stop = self.spawner.stop.clone();
-        let tell = |event| self.event(event);
+        let notify = |event| self.event(event);
         // `None` only says that the node stops.
-        let _ = stop.run_until_cancelled(watcher.follow(self.node_id, tell)).await;
+        let _ = stop.run_until_cancelled(watcher.follow(self.node_id, notify)).await;
     }
 
-    /// Reads or updates the tracker.
-    pub(crate) fn with_tracker<T>(&self, act: impl FnOnce(&mut JobTracker) -> T) -> T {
-        act(&mut self.state.lock().tracker)
+    /// Runs `action` on the job tracker, under its lock.
+    pub(crate) fn with_tracker<T>(&self, action: impl FnOnce(&mut JobTracker) -> T) -> T {
+        action(&mut self.state.lock().tracker)
     }
 
-    /// Begins a block and returns its job, or the reason why the block is not shared out.
+    /// Starts the job for a block and returns its id, or the reason why the block is not
+    /// distributed.
     pub(crate) fn begin(
         self: &Arc<Self>,
         plan: impl FnOnce(&mut JobTracker, Micros) -> Vec<JobCommand>,
@@ -107,7 +109,7 @@ impl JobRunner {
         state.job.as_ref().map(|job| job.id).ok_or_else(|| reason.unwrap_or(LocalReason::Alone))
     }
 
-    /// The next share of a job for this node, if there is one now.
+    /// Takes the next share of a job that is queued for local execution, if there is one.
     pub(crate) fn next_own(&self, job: JobId) -> Option<(u32, Vec<usize>)> {
         let mut state = self.state.lock();
         let running = state.job(job)?;
@@ -116,15 +118,15 @@ impl JobRunner {
         Some((share, part))
     }
 
-    /// Waits for another share for this node. Returns `false` when the job is closed: by answers,
-    /// by the clock, or because this node no longer leads.
+    /// Waits for another share for this node. Returns `false` when the job is closed, because the
+    /// results are complete, its deadline has passed, or this node no longer leads.
     pub(crate) fn wait(self: &Arc<Self>, job: JobId) -> bool {
         let mut state = self.state.lock();
         loop {
             let Some(running) = state.job(job) else { return false };
-            let has_own = !running.own.is_empty();
-            if has_own || running.closed {
-                return has_own;
+            let has_local_share = !running.own.is_empty();
+            if has_local_share || running.closed {
+                return has_local_share;
             }
             let now = self.clock.micros();
             if state.wake.take_if(|wake| *wake <= now).is_some() {
@@ -141,9 +143,9 @@ impl JobRunner {
         }
     }
 
-    /// Reports that this node has done a share in `own_ns`.
-    pub(crate) fn report_own_share(self: &Arc<Self>, job: JobId, share: u32, own_ns: u64) {
-        let took_us = own_ns / 1000;
+    /// Reports that this node has executed a share in `elapsed_ns`.
+    pub(crate) fn report_own_share(self: &Arc<Self>, job: JobId, share: u32, elapsed_ns: u64) {
+        let took_us = elapsed_ns / 1000;
         tracing::debug!(
             job = job.0,
             share,
@@ -166,7 +168,7 @@ impl JobRunner {
         closed.map_or_else(BTreeMap::new, |running| running.executors)
     }
 
-    /// Tells the tracker of an event.
+    /// Passes an event to the tracker, and performs the resulting commands.
     pub(super) fn event(self: &Arc<Self>, event: JobEvent) {
         let mut state = self.state.lock();
         self.step(&mut state, self.clock.micros(), event);
@@ -176,14 +178,14 @@ impl JobRunner {
 
     fn step(self: &Arc<Self>, state: &mut RunnerState, now: Micros, event: JobEvent) {
         let sender = match &event {
-            JobEvent::Answered(answer) => answer.executor,
+            JobEvent::Answered(result) => result.executor,
             _ => self.node_id,
         };
         let commands = state.tracker.step(now, event);
         self.carry_out(state, sender, commands);
     }
 
-    /// Results that are to be kept come from `sender`.
+    /// Performs the tracker's commands. Any result that they store is attributed to `sender`.
     fn carry_out(
         self: &Arc<Self>,
         state: &mut RunnerState,
@@ -246,24 +248,24 @@ impl JobRunner {
             "sent an execution request to a member"
         );
         let this = self.clone();
-        let ask = async move {
+        let request = async move {
             let event = this.ask(to, unit).await.unwrap_or(JobEvent::Lost { to, unit: id });
             tracing::debug!(to, job = job.0, share, "execution request to a member finished");
             this.event(event);
         };
         let stop = self.spawner.stop.clone();
-        let ask = async move {
-            // When the node stops, the answer is of no use.
-            let _ = stop.run_until_cancelled(ask).await;
+        let request = async move {
+            // When the node stops, the response is of no use.
+            let _ = stop.run_until_cancelled(request).await;
         };
-        self.spawner.tasks.spawn_on(ask, &self.runtime);
+        self.spawner.tasks.spawn_on(request, &self.runtime);
     }
 
     async fn ask(&self, to: NodeId, unit: Unit) -> Option<JobEvent> {
-        // A unit refers to admitted transactions, so the member must have applied them.
+        // A work unit refers to admitted transactions, so the member must have applied them.
         self.peers.raft.announce_commit(to);
         match self.peers.ask(to, &Request::Work(unit)).await {
-            Ok(Response::Executed(answer)) => Some(JobEvent::Answered(answer)),
+            Ok(Response::Executed(result)) => Some(JobEvent::Answered(result)),
             Ok(Response::NotExecuted(refused)) => Some(JobEvent::Refused(refused)),
             Ok(_) => {
                 tracing::warn!(

@@ -1,5 +1,5 @@
-//! Decoding what clients send, and recovering senders: on all cores of this node, or with another
-//! member's help.
+//! Decodes clients' raw transactions and recovers their senders, on all cores of this node, or with
+//! another member's help.
 
 use crate::{
     clock::{Clock, Stopwatch},
@@ -19,11 +19,11 @@ use std::sync::{Arc, LazyLock};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio_util::task::TaskTracker;
 
-/// The most signatures that one thread recovers before it looks for more: as many as gain from
-/// being recovered together.
+/// Maximum number of signatures that one thread recovers as a batch. Larger batches are no faster
+/// per signature.
 pub(crate) const CHUNK_LEN_MAX: usize = 64;
 
-/// The least that are worth another thread.
+/// Minimum number of signatures that are worth handing to another thread.
 const CHUNK_LEN_MIN: usize = 16;
 
 /// The most transactions that are decoded on the caller's task. A batch that cannot fill two chunks
@@ -47,10 +47,10 @@ static RECOVERER: LazyLock<Recoverer> = LazyLock::new(|| {
     recoverer
 });
 
-/// The results for raw transactions, in order.
+/// The result of decoding each raw transaction of a batch and recovering its sender, in order.
 pub(crate) type Results = Vec<Result<Transaction, PoolError>>;
 
-/// A transaction that was decoded, and what its sender is recovered from.
+/// A decoded transaction with its signing hash and signature, or the reason why it is invalid.
 type DecodedTransaction = Result<(TxEnvelope, SignedHash), PoolError>;
 
 /// Decodes transactions and recovers their senders.
@@ -62,7 +62,7 @@ pub(crate) struct Recovery {
     tracker: TaskTracker,
     clock: Clock,
     recoverers: Mutex<RecoveryBalancer>,
-    /// One for each core.
+    /// One permit per CPU core, which limits the batches that are decoded concurrently.
     permits: Arc<Semaphore>,
 }
 
@@ -75,9 +75,9 @@ impl Recovery {
         raft: watch::Receiver<RaftStatus>,
         peers: Peers,
         tracker: TaskTracker,
-        recover_at: RecoveryPolicy,
+        policy: RecoveryPolicy,
     ) -> Self {
-        let recoverers = Mutex::new(RecoveryBalancer::new(recover_at));
+        let recoverers = Mutex::new(RecoveryBalancer::new(policy));
         let permits = Arc::new(Semaphore::new(rayon::current_num_threads()));
         LazyLock::force(&RECOVERER);
         Self { node_id, raft, peers, tracker, clock: Clock::start(), recoverers, permits }
@@ -88,8 +88,8 @@ impl Recovery {
         self.permits.clone().acquire_owned().await.ok()
     }
 
-    /// Decodes, checks and recovers. Also returns the member that recovered the senders. There are
-    /// no results if the process is stopping.
+    /// Decodes and validates raw transactions, and recovers their senders. Also returns the member
+    /// that recovered the senders. There are no results if the process is stopping.
     pub(crate) async fn decode(
         &self,
         raw: Vec<Bytes>,
@@ -110,13 +110,13 @@ impl Recovery {
         let wanted: Vec<SignedHash> = signed_hashes(&parsed).collect();
         let senders = self.peers.recover(peer, wanted).await;
         self.recoverers.lock().record_result(self.clock.micros(), peer, senders.is_some());
-        let (place, recovered_by) =
+        let (location, recovered_by) =
             if senders.is_some() { ("peer", peer) } else { ("here_after_all", self.node_id) };
-        metrics::counter!("blockraft_gateway_recovered_total", "where" => place)
+        metrics::counter!("blockraft_gateway_recovered_total", "where" => location)
             .increment(parsed.len() as u64);
         let finish = move || {
-            let here = || recover_all(&signed_hashes(&parsed).collect::<Vec<_>>());
-            let senders = senders.unwrap_or_else(here);
+            let recover_locally = || recover_all(&signed_hashes(&parsed).collect::<Vec<_>>());
+            let senders = senders.unwrap_or_else(recover_locally);
             attach_senders(parsed, senders, &rules)
         };
         (self.work(finish).await, recovered_by)
@@ -125,8 +125,13 @@ impl Recovery {
     fn choose(&self, count: usize) -> Option<NodeId> {
         let status = self.raft.borrow();
         let others = status.members.iter().filter(|m| m.voter).map(|m| m.id);
-        let here = (self.node_id, status.leader);
-        let chosen = self.recoverers.lock().choose(self.clock.micros(), here, others, count);
+        let chosen = self.recoverers.lock().choose(
+            self.clock.micros(),
+            self.node_id,
+            status.leader,
+            others,
+            count,
+        );
         if chosen.is_none() {
             metrics::counter!("blockraft_gateway_recovered_total", "where" => "here")
                 .increment(count as u64);
@@ -164,7 +169,7 @@ fn parse_all(raw: &[Bytes], rules: &AdmissionRules) -> Vec<DecodedTransaction> {
 }
 
 fn signed_hashes(parsed: &[DecodedTransaction]) -> impl Iterator<Item = SignedHash> {
-    parsed.iter().filter_map(|one| one.as_ref().ok()).map(|(_, signed)| *signed)
+    parsed.iter().filter_map(|result| result.as_ref().ok()).map(|(_, signed)| *signed)
 }
 
 /// Pairs the decoded transactions with `senders`, which has one element per successfully decoded
@@ -175,8 +180,8 @@ fn attach_senders(
     rules: &AdmissionRules,
 ) -> Results {
     let mut senders = senders.into_iter();
-    let join = |one: DecodedTransaction| {
-        let (tx, _) = one?;
+    let join = |result: DecodedTransaction| {
+        let (tx, _) = result?;
         let recovered = senders.next().flatten();
         let sender = unsigned_sender(&tx, rules).or(recovered).ok_or(PoolError::Signature)?;
         with_sender(tx, sender, rules)
@@ -184,7 +189,7 @@ fn attach_senders(
     parsed.into_iter().map(join).collect()
 }
 
-/// The senders of some transactions, `None` where there is none.
+/// Recovers the sender of each signed hash. The result is `None` for an invalid signature.
 pub(crate) fn recover_all(signed: &[SignedHash]) -> Vec<Option<Address>> {
     let stopwatch = Stopwatch::start();
     let senders = on_cores(signed, |signed| RECOVERER.addresses(signed));
@@ -211,8 +216,8 @@ pub(crate) fn recover_on_this_thread(
     recover(&RECOVERER, spec, number, transactions)
 }
 
-/// Applies `work` to chunks of the items, on all cores if that pays, and returns the results in
-/// order.
+/// Applies `work` to chunks of the items, on all cores if there are enough items, and returns the
+/// results in order.
 fn on_cores<I: Sync, T: Send>(items: &[I], work: impl Fn(&[I]) -> Vec<T> + Send + Sync) -> Vec<T> {
     let share = items.len().div_ceil(rayon::current_num_threads());
     let len = share.clamp(CHUNK_LEN_MIN, CHUNK_LEN_MAX);

@@ -10,7 +10,7 @@ use tokio::sync::{
     watch,
 };
 
-/// The sources that are watched.
+/// Turns changes of leadership, membership and the head into events for the job tracker.
 pub(crate) struct ClusterWatcher {
     pub(crate) raft: watch::Receiver<RaftStatus>,
     pub(crate) heads: broadcast::Receiver<HeadChange>,
@@ -18,30 +18,30 @@ pub(crate) struct ClusterWatcher {
 }
 
 impl ClusterWatcher {
-    /// Passes the present role and height to `tell`, and then every change, until the node stops.
-    pub(crate) async fn follow(mut self, node_id: NodeId, tell: impl Fn(JobEvent)) {
+    /// Passes the current role and height to `notify`, and then every change, until the node stops.
+    pub(crate) async fn follow(mut self, node_id: NodeId, notify: impl Fn(JobEvent)) {
         let mut role = None;
         let mut height = None;
         let mut predecessor = None;
         loop {
-            let (latest, silent) = {
+            let (latest, unresponsive) = {
                 let status = self.raft.borrow_and_update();
                 (Some(role_of(&status, node_id)), silent_predecessor(&status))
             };
             // This precedes the role, which lets the first block be planned.
-            if predecessor != silent {
-                predecessor = silent;
-                tell(JobEvent::SilentPredecessor(predecessor));
+            if predecessor != unresponsive {
+                predecessor = unresponsive;
+                notify(JobEvent::SilentPredecessor(predecessor));
             }
             if role != latest {
                 role = latest;
                 let (leading, others) = role.clone().unwrap_or_default();
-                tell(JobEvent::Role { leading, others });
+                notify(JobEvent::Role { leading, others });
             }
             let latest = Some(self.store.head().number);
             if height != latest {
                 height = latest;
-                tell(JobEvent::Applied { height: height.unwrap_or_default() });
+                notify(JobEvent::Applied { height: height.unwrap_or_default() });
             }
             let has_ended = tokio::select! {
                 changed = self.raft.changed() => changed.is_err(),
@@ -54,8 +54,8 @@ impl ClusterWatcher {
     }
 }
 
-/// The term in which the node leads, and the other voters. Learners are left out: they are still
-/// catching up.
+/// Returns the term if this node leads, and the remote voters. Learners are left out: they are
+/// still catching up.
 fn role_of(status: &RaftStatus, node_id: NodeId) -> (Option<u64>, Vec<NodeId>) {
     let others = status.members.iter().filter(|m| m.voter && m.id != node_id).map(|m| m.id);
     (status.is_leader().then_some(status.term), others.collect())

@@ -6,7 +6,8 @@ use blockraft_primitives::ClusterVersion;
 use blockraft_raft::{Application, RaftNode};
 use std::sync::Arc;
 
-/// Runs until Raft stops.
+/// Logs the id of each of this member's leaderships that has none in the log yet. Runs until Raft
+/// stops.
 pub(crate) async fn record_leaderships(application: Arc<ChainApplication>, raft: RaftNode) {
     let mut status = raft.status();
     loop {

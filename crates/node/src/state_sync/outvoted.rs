@@ -1,5 +1,5 @@
-//! A member whose chain is not the majority's. It saves the transactions that only it may have, and
-//! the node then retires that chain and joins its cluster again.
+//! Handles a member whose chain differs from the majority's. It saves the transactions that only it
+//! may have, and the node then retires that chain and joins its cluster again.
 
 use crate::{
     chain::Chain,
@@ -18,10 +18,10 @@ use blockraft_primitives::{NodeId, Transaction, node_number};
 use blockraft_storage::StorageError;
 use std::sync::Arc;
 
-/// Bytes of evidence after which no further transaction is saved.
+/// Size of the evidence file, in bytes, after which no further transaction is saved.
 const EVIDENCE_BYTES_MAX: usize = 64 << 20;
 
-/// The task that waits until this member is outvoted.
+/// The task that stops the node once a majority of the voters is found to hold another chain.
 pub(crate) struct OutvotedTask {
     pub(crate) chain: Arc<Chain>,
     pub(crate) monitor: Arc<PeerMonitor>,
@@ -29,8 +29,8 @@ pub(crate) struct OutvotedTask {
 }
 
 impl OutvotedTask {
-    /// Completes with the error that ends the node. A chain that was imported stays, because it may
-    /// be the only copy.
+    /// Completes with the error that stops the node. An imported chain is never abandoned, because
+    /// it may be the only copy.
     pub(crate) async fn run(self) -> NodeError {
         let leader = self.outvoted().await;
         let common = self.monitor.last_common_block(leader, &self.chain.store).await;
@@ -38,7 +38,7 @@ impl OutvotedTask {
         let chain = self.chain.clone();
         let saved = tokio::task::spawn_blocking(move || save_transactions(&chain, from)).await;
         let evidence = match saved {
-            Ok(Ok(place)) => place,
+            Ok(Ok(location)) => location,
             Ok(Err(error)) => format!("not saved: {error}"),
             Err(error) => format!("not saved: {error}"),
         };
@@ -75,7 +75,7 @@ impl OutvotedTask {
 }
 
 /// Writes the raw transactions of the blocks from `from` on and of the pool to the evidence folder,
-/// one a line. Returns their count and the file, as text for the log.
+/// one per line. Returns their count and the file, as text for the log.
 fn save_transactions(chain: &Chain, from: u64) -> Result<String, StorageError> {
     let mut text = String::new();
     let mut count = 0;

@@ -1,4 +1,4 @@
-//! How a development chain's next blocks are made, and which accounts may send transactions.
+//! The mining, time and impersonation controls of a development chain.
 
 use crate::{ChainRules, ClusterOptions};
 use alloy_consensus::Header;
@@ -6,39 +6,39 @@ use alloy_primitives::{Address, B256};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// A change of one of the [`Controls`].
+/// A test method's change to one of the [`Controls`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Control {
-    /// Whether a transaction makes a block at once.
+    /// Sets whether each transaction triggers a block immediately.
     Automine(bool),
-    /// Milliseconds between blocks; 0 disables interval mining.
+    /// Sets the block time in milliseconds; 0 disables interval mining.
     BlockTimeMs(u64),
-    /// Seconds by which the chain's clock goes forward.
+    /// Advances the chain's clock by this many seconds.
     IncreaseTime(u64),
-    /// The chain's clock, seconds since 1970.
+    /// Sets the chain's clock, as Unix time in seconds.
     Time(u64),
-    /// The next block's time, seconds since 1970.
+    /// Sets the next block's timestamp, as Unix time in seconds.
     NextTimestamp(u64),
-    /// Seconds between consecutive block timestamps; `None` follows the clock.
+    /// Sets the seconds between consecutive block timestamps; `None` uses the chain's clock.
     TimestampInterval(Option<u64>),
-    /// The next block's base fee, wei a gas.
+    /// Sets the next block's base fee, in wei per gas.
     NextBaseFee(u64),
-    /// The next block's PREVRANDAO.
+    /// Sets the next block's PREVRANDAO.
     NextPrevRandao(B256),
-    /// The next block's beacon root (EIP-4788).
+    /// Sets the next block's parent beacon block root (EIP-4788).
     NextBeaconRoot(B256),
-    /// Receives priority fees.
+    /// Sets the account that receives priority fees.
     FeeRecipient(Address),
-    /// Gas limit of blocks.
+    /// Sets the block gas limit.
     GasLimit(u64),
-    /// Whether an account sends transactions without a signature.
+    /// Sets whether an account may send transactions without a signature.
     Impersonation(Address, bool),
-    /// Whether all accounts may send transactions without a signature.
+    /// Sets whether all accounts may send transactions without a signature.
     ImpersonateAll(bool),
-    /// Whether blocks order transactions by tip instead of by age.
+    /// Sets whether blocks order transactions by tip instead of by age.
     OrderByTip(bool),
-    /// The suggested price before London, wei a gas. Only `blockraft anvil` sets it.
+    /// Sets the suggested gas price before London, in wei per gas. Only `blockraft anvil` sets it.
     GasPrice(u64),
 }
 
@@ -48,11 +48,12 @@ pub enum Control {
 pub struct Controls {
     /// Whether each transaction triggers a block while the block time is zero.
     pub automine: bool,
-    /// Overrides the milliseconds between blocks.
+    /// Overrides the block time, in milliseconds.
     pub block_time_ms: Option<u64>,
     /// Offset of the chain's clock from the leader's, in milliseconds.
     pub time_offset_ms: i64,
-    /// Seconds between consecutive block timestamps; `None` follows the clock.
+    /// The fixed number of seconds between consecutive block timestamps; `None` uses the chain's
+    /// clock.
     pub timestamp_interval: Option<u64>,
     /// Overrides the recipient of priority fees.
     pub fee_recipient: Option<Address>,
@@ -68,44 +69,45 @@ pub struct Controls {
     /// Overrides the suggested gas price before London, in wei per gas.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub gas_price: Option<u64>,
-    /// Overrides for the next block only.
+    /// Header overrides that apply only to the next block.
     pub next: NextBlock,
-    /// Blocks requested to be mined immediately.
+    /// The blocks that clients have requested and that are still to be mined.
     #[serde(rename = "owed")]
     pub requested: Option<RequestedBlocks>,
 }
 
-/// Overrides that apply to one block.
+/// Header overrides that test methods set for the next block.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct NextBlock {
-    /// Seconds since 1970.
+    /// The next block's timestamp, as Unix time in seconds.
     pub timestamp: Option<u64>,
-    /// The base fee, in wei per gas.
+    /// The next block's base fee, in wei per gas.
     pub base_fee: Option<u64>,
-    /// PREVRANDAO.
+    /// The next block's PREVRANDAO.
     pub prev_randao: Option<B256>,
-    /// Beacon root (EIP-4788).
+    /// The next block's parent beacon block root (EIP-4788).
     pub beacon_root: Option<B256>,
     /// The timestamp to use in place of the parent's, because the clock may have been set below it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub parent_timestamp: Option<u64>,
 }
 
-/// Blocks that a client has asked for.
+/// A client's request to mine blocks, which is not complete yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct RequestedBlocks {
     /// The number of blocks that remain to be mined.
     pub count: u64,
-    /// Seconds between their timestamps; `None` follows the clock.
+    /// Seconds between the timestamps of the mined blocks; `None` uses the chain's clock.
     pub interval: Option<u64>,
     /// Whether none of the blocks has been mined yet.
     pub is_first: bool,
 }
 
 impl Default for Controls {
-    /// Blocks are made as the settings say.
+    /// Returns controls without overrides, so that the chain's settings decide how blocks are
+    /// built.
     fn default() -> Self {
         Self {
             automine: true,
@@ -135,7 +137,7 @@ pub enum ControlError {
         /// The parent's timestamp.
         last: u64,
     },
-    /// London is not active.
+    /// A base fee cannot be set, because London is not active.
     #[error("blocks have no base fee before London")]
     NoBaseFee,
 }
@@ -145,60 +147,64 @@ impl Controls {
     /// invalid.
     pub fn with(
         &self,
-        control: &Control,
+        change: &Control,
         head: &Header,
         now_ms: u64,
         rules: ChainRules,
     ) -> Result<Self, ControlError> {
-        let mut new = self.clone();
-        let last = self.next.parent_timestamp.unwrap_or(head.timestamp);
-        match *control {
+        let mut updated = self.clone();
+        let parent_timestamp = self.next.parent_timestamp.unwrap_or(head.timestamp);
+        match *change {
             Control::Automine(automine) => {
-                new.automine = automine;
+                updated.automine = automine;
                 if automine {
-                    new.block_time_ms = Some(0);
+                    updated.block_time_ms = Some(0);
                 }
             }
-            Control::BlockTimeMs(block_time_ms) => new.block_time_ms = Some(block_time_ms),
-            Control::IncreaseTime(seconds) => new.advance(seconds),
+            Control::BlockTimeMs(block_time_ms) => updated.block_time_ms = Some(block_time_ms),
+            Control::IncreaseTime(seconds) => updated.advance(seconds),
             Control::Time(seconds) => {
-                new.set_clock(seconds, now_ms);
-                new.next.timestamp = None;
-                new.next.parent_timestamp = rules.allows_past_timestamps.then_some(seconds);
+                updated.set_clock(seconds, now_ms);
+                updated.next.timestamp = None;
+                updated.next.parent_timestamp = rules.allows_past_timestamps.then_some(seconds);
             }
             Control::NextTimestamp(timestamp) => {
-                if timestamp < last {
-                    return Err(ControlError::TimestampTooLow { timestamp, last });
+                if timestamp < parent_timestamp {
+                    return Err(ControlError::TimestampTooLow {
+                        timestamp,
+                        last: parent_timestamp,
+                    });
                 }
-                new.next.timestamp = Some(timestamp);
-                new.set_clock(timestamp, now_ms);
+                updated.next.timestamp = Some(timestamp);
+                updated.set_clock(timestamp, now_ms);
             }
             Control::TimestampInterval(interval) => {
-                new.timestamp_interval = interval;
+                updated.timestamp_interval = interval;
                 // Fixed intervals may have moved block times ahead of the clock; later timestamps
                 // would then stall.
-                let is_behind = self.time_ms(now_ms) < clock_ms(last.saturating_mul(1000));
+                let is_behind =
+                    self.time_ms(now_ms) < clock_ms(parent_timestamp.saturating_mul(1000));
                 if rules.clock_follows_head && interval.is_none() && is_behind {
-                    new.set_clock(last.saturating_add(1), now_ms);
+                    updated.set_clock(parent_timestamp.saturating_add(1), now_ms);
                 }
             }
             Control::NextBaseFee(base_fee) => {
                 if head.base_fee_per_gas.is_none() {
                     return Err(ControlError::NoBaseFee);
                 }
-                new.next.base_fee = Some(base_fee);
+                updated.next.base_fee = Some(base_fee);
             }
-            Control::NextPrevRandao(prev_randao) => new.next.prev_randao = Some(prev_randao),
-            Control::NextBeaconRoot(root) => new.next.beacon_root = Some(root),
-            Control::FeeRecipient(recipient) => new.fee_recipient = Some(recipient),
-            Control::GasLimit(gas_limit) => new.gas_limit = Some(gas_limit),
-            Control::Impersonation(address, true) => drop(new.impersonated.insert(address)),
-            Control::Impersonation(address, false) => drop(new.impersonated.remove(&address)),
-            Control::ImpersonateAll(all) => new.impersonates_all = all,
-            Control::OrderByTip(by_tip) => new.orders_by_tip = by_tip,
-            Control::GasPrice(price) => new.gas_price = Some(price),
+            Control::NextPrevRandao(prev_randao) => updated.next.prev_randao = Some(prev_randao),
+            Control::NextBeaconRoot(root) => updated.next.beacon_root = Some(root),
+            Control::FeeRecipient(recipient) => updated.fee_recipient = Some(recipient),
+            Control::GasLimit(gas_limit) => updated.gas_limit = Some(gas_limit),
+            Control::Impersonation(address, true) => drop(updated.impersonated.insert(address)),
+            Control::Impersonation(address, false) => drop(updated.impersonated.remove(&address)),
+            Control::ImpersonateAll(all) => updated.impersonates_all = all,
+            Control::OrderByTip(by_tip) => updated.orders_by_tip = by_tip,
+            Control::GasPrice(price) => updated.gas_price = Some(price),
         }
-        Ok(new)
+        Ok(updated)
     }
 
     /// Returns the controls with `blocks` more blocks to be mined immediately.
@@ -209,7 +215,8 @@ impl Controls {
         Self { requested, ..self.clone() }
     }
 
-    /// Whether an account sends transactions without a signature.
+    /// Returns whether an account is impersonated, so that it may send transactions without a
+    /// signature.
     pub fn impersonates(&self, address: &Address) -> bool {
         self.impersonates_all || self.impersonated.contains(address)
     }
@@ -234,7 +241,7 @@ impl Controls {
         }
     }
 
-    /// The chain's clock, milliseconds since 1970.
+    /// Returns the chain's clock as Unix time in milliseconds, given the leader's clock `now_ms`.
     pub fn time_ms(&self, now_ms: u64) -> i64 {
         clock_ms(now_ms).saturating_add(self.time_offset_ms)
     }
@@ -247,18 +254,20 @@ impl Controls {
             .and_then(|requested| requested.interval);
         let interval = later_interval.or(self.timestamp_interval);
         let clock = || (self.time_ms(now_ms) / 1000).max(0) as u64;
-        let last = self.next.parent_timestamp.unwrap_or(parent.timestamp);
-        let earliest = earliest.saturating_add(last).saturating_sub(parent.timestamp);
-        let by_interval = interval.map(|interval| last.saturating_add(interval));
+        let last_timestamp = self.next.parent_timestamp.unwrap_or(parent.timestamp);
+        let earliest = earliest.saturating_add(last_timestamp).saturating_sub(parent.timestamp);
+        let by_interval = interval.map(|interval| last_timestamp.saturating_add(interval));
         let timestamp = self.next.timestamp.or(by_interval).unwrap_or_else(clock);
         timestamp.max(earliest)
     }
 
-    /// The controls after one more block.
+    /// Returns the controls after one more block has been mined.
     pub fn after_block(&self) -> Self {
         let mut after = Self { next: NextBlock::default(), ..self.clone() };
         if let Some(requested) = self.requested {
-            if let (false, Some(interval)) = (requested.is_first, requested.interval) {
+            if !requested.is_first
+                && let Some(interval) = requested.interval
+            {
                 after.advance(interval);
             }
             let count = requested.count - 1;
@@ -268,13 +277,13 @@ impl Controls {
         after
     }
 
-    /// Returns the controls after a revert to a snapshot that had the controls `then` and the clock
+    /// Returns the controls after a revert to a snapshot that had `snapshot_controls` and the clock
     /// `time_ms`.
-    pub(super) fn after_revert(&self, then: &Self, time_ms: i64, now_ms: u64) -> Self {
+    pub(super) fn after_revert(&self, snapshot_controls: &Self, time_ms: i64, now_ms: u64) -> Self {
         Self {
             time_offset_ms: time_ms.saturating_sub(clock_ms(now_ms)),
-            fee_recipient: then.fee_recipient,
-            next: then.next,
+            fee_recipient: snapshot_controls.fee_recipient,
+            next: snapshot_controls.next,
             requested: None,
             ..self.clone()
         }
@@ -307,7 +316,7 @@ mod tests {
         Header { timestamp, base_fee_per_gas: Some(7), ..Header::default() }
     }
 
-    /// The times of the next blocks, all of them made at `NOW_MS`.
+    /// Returns the timestamps of the next blocks, all of them built at `NOW_MS`.
     fn times(mut controls: Controls, mut parent: u64, count: usize) -> Vec<u64> {
         let mut times = Vec::new();
         for _ in 0..count {

@@ -9,14 +9,14 @@ use std::{collections::BTreeMap, sync::Arc};
 /// Bytes of code that cost as much to merge as one account or slot.
 const CODE_BYTES_PER_KEY: usize = 64;
 
-/// Account changes on top of one block.
+/// The account changes that test methods have made on top of one block.
 ///
 /// They are a stack of shared, immutable layers, each less than half as large as the one below. An
 /// edit therefore costs its own size times the logarithm of the total, amortised. Reads do not
 /// depend on how the changes are divided into layers.
 #[derive(Clone, Debug)]
 pub struct StateEdits {
-    /// An index of all the changes.
+    /// A lookup index over the changes of all layers.
     pub index: Arc<DiffIndex>,
     newest: Arc<StateDiff>,
     /// The cost of merging `newest`.
@@ -41,14 +41,14 @@ impl StateEdits {
     }
 
     fn over(mut below: Option<Arc<Self>>, mut diff: StateDiff) -> Self {
-        let mut weight = weight_of(&diff);
-        while let Some(small) = below.take_if(|below| below.weight <= 2 * weight) {
-            diff = small.newest.followed_by(&diff);
-            weight = weight_of(&diff);
-            below = small.below.clone();
+        let mut merge_cost = weight_of(&diff);
+        while let Some(lower_layer) = below.take_if(|below| below.weight <= 2 * merge_cost) {
+            diff = lower_layer.newest.followed_by(&diff);
+            merge_cost = weight_of(&diff);
+            below = lower_layer.below.clone();
         }
         let index = DiffIndex::over(below.as_ref().map(|below| below.index.clone()), &diff);
-        Self { index: Arc::new(index), newest: Arc::new(diff), weight, below }
+        Self { index: Arc::new(index), newest: Arc::new(diff), weight: merge_cost, below }
     }
 }
 
@@ -62,10 +62,11 @@ fn weight_of(diff: &StateDiff) -> usize {
     diff.key_count() + diff.codes.iter().map(|code| code.len() / CODE_BYTES_PER_KEY).sum::<usize>()
 }
 
-/// The edits of recent blocks, by the number of the block that they apply on top of.
+/// The state edits of recent blocks, keyed by the number of the block that they apply on top of.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct EditedBlocks {
-    /// Shared, so that a further edit of the highest block does not copy them.
+    /// The edits of all blocks but the highest. They are shared, so that a further edit of the
+    /// highest block does not copy them.
     lower: Arc<BTreeMap<u64, StateEdits>>,
     highest: Option<(u64, StateEdits)>,
 }
@@ -119,7 +120,9 @@ pub fn keep_empty_accounts(
         let is_cleared = match account.change {
             AccountChange::Deleted => true,
             // The account was cleared, and then received ether.
-            AccountChange::Set(now) => account.storage_wiped && now.nonce == 0 && !now.has_code(),
+            AccountChange::Set(updated) => {
+                account.storage_wiped && updated.nonce == 0 && !updated.has_code()
+            }
             AccountChange::Unchanged => false,
         };
         if is_cleared
@@ -166,7 +169,8 @@ mod tests {
             let mut merged = StateDiff::default();
             for step in 0..40 {
                 let diff = random_diff(seed, step);
-                (blocks, merged) = (blocks.with(7, &diff), merged.followed_by(&diff));
+                blocks = blocks.with(7, &diff);
+                merged = merged.followed_by(&diff);
                 let edits = blocks.get(7).unwrap();
                 assert_eq!(*edits.diff(), merged, "seed {seed}");
                 let read = |index: &DiffIndex| {

@@ -20,7 +20,8 @@ pub(super) fn receipts(receipts: &[Receipt]) -> Vec<u8> {
     alloy_rlp::encode(receipts.iter().map(ReceiptAtRest::new).collect::<Vec<_>>())
 }
 
-/// The bytes of a [`WireTransaction`](super::WireTransaction), without a copy of it.
+/// Encodes a borrowed transaction in the format of [`WireTransaction`](super::WireTransaction),
+/// without copying it.
 struct TransactionAtRest<'a> {
     transaction: &'a Transaction,
     raw_length: usize,
@@ -56,7 +57,8 @@ impl Encodable for TransactionAtRest<'_> {
     }
 }
 
-/// The bytes of a [`WireReceipt`](super::WireReceipt), without a copy of its logs.
+/// Encodes a borrowed receipt in the format of [`WireReceipt`](super::WireReceipt), without copying
+/// its logs.
 struct ReceiptAtRest<'a> {
     receipt: &'a Receipt,
     payload_length: usize,
@@ -81,7 +83,7 @@ impl Encodable for ReceiptAtRest<'_> {
     fn encode(&self, out: &mut dyn BufMut) {
         self.header().encode(out);
         match &self.receipt.status {
-            // A byte below 0x80 stands for itself.
+            // In RLP, a byte below 0x80 encodes itself.
             Eip658Value::Eip658(succeeded) => out.put_u8(u8::from(*succeeded)),
             Eip658Value::PostState(root) => root.encode(out),
         }
@@ -119,9 +121,9 @@ mod tests {
     fn stored_transactions_and_receipts_match_the_wire_encoding_and_round_trip() {
         for count in [0, 1, 3, 300] {
             let transactions: Vec<_> = (0..count).map(|at| transaction(at % 70)).collect();
-            let wire = transactions.iter().map(WireTransaction::from).collect();
+            let rlp = transactions.iter().map(WireTransaction::from).collect();
             let bytes = encode_transactions(&transactions);
-            assert_eq!(bytes, alloy_rlp::encode(WireTransactions { transactions: wire }));
+            assert_eq!(bytes, alloy_rlp::encode(WireTransactions { transactions: rlp }));
             assert_eq!(decode_transactions(&mut &*bytes).unwrap(), transactions);
         }
         let receipts = [
@@ -129,9 +131,9 @@ mod tests {
             receipt(Eip658Value::Eip658(true), 21_000, 1),
             receipt(Eip658Value::PostState(B256::repeat_byte(4)), u64::MAX, 60),
         ];
-        let wire: Vec<_> = receipts.iter().map(WireReceipt::from).collect();
+        let rlp: Vec<_> = receipts.iter().map(WireReceipt::from).collect();
         let bytes = encode_receipts(&receipts);
-        assert_eq!(bytes, alloy_rlp::encode(wire));
+        assert_eq!(bytes, alloy_rlp::encode(rlp));
         assert_eq!(decode_receipts(&bytes).unwrap(), receipts);
     }
 }

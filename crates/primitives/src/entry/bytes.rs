@@ -18,7 +18,8 @@ use alloy_rlp::{Decodable, Encodable};
 use blockraft_keccak::hash_all;
 use std::sync::Arc;
 
-/// Transactions that are hashed together. This number stays on the calling thread.
+/// The number of transactions that are hashed in one call. A chunk of this size is hashed on the
+/// calling thread.
 const HASH_CHUNK_LEN: usize = 256;
 
 // The first byte of a receipt holds its status, whether it used as much gas as the previous one,
@@ -33,7 +34,7 @@ const LOG_COUNT_SHIFT: u32 = 3;
 /// The log count which means that the actual count follows separately.
 const LOGS_MANY: u8 = 31;
 
-// The first byte of an account's change.
+// The first byte of an account diff holds the kind of change and three flags.
 const CHANGE_MASK: u8 = 0b11;
 const UNCHANGED: u8 = 0;
 const DELETED: u8 = 1;
@@ -44,15 +45,15 @@ const HAS_STORAGE: u8 = 1 << 3;
 const HAS_NONCE: u8 = 1 << 4;
 const CHANGE_BITS: u8 = 0b1_1111;
 
-/// Appends a batch.
+/// Encodes a batch of transactions, with each sender's address only once.
 pub(super) fn put_batch(batch: &AdmitBatch, out: &mut Writer) {
-    let mut places = AddressMap::<u64>::default();
+    let mut sender_indexes = AddressMap::<u64>::default();
     out.count(batch.transactions.len());
     for tx in &batch.transactions {
-        let next = places.len() as u64;
-        let place = *places.entry(tx.signer()).or_insert(next);
-        out.integer(place);
-        if place == next {
+        let next_index = sender_indexes.len() as u64;
+        let sender_index = *sender_indexes.entry(tx.signer()).or_insert(next_index);
+        out.integer(sender_index);
+        if sender_index == next_index {
             out.raw(tx.signer().as_slice());
         }
         out.count(tx.encode_2718_len());
@@ -66,11 +67,12 @@ pub(super) fn take_batch(input: &mut Reader<'_>) -> Result<AdmitBatch, EntryErro
     let mut senders = Vec::new();
     let mut encoded = Vec::with_capacity(count);
     for _ in 0..count {
-        let place = input.integer()?;
-        if place == senders.len() as u64 {
+        let sender_index = input.integer()?;
+        if sender_index == senders.len() as u64 {
             senders.push(Address::from_slice(input.raw(20)?));
         }
-        let sender = usize::try_from(place).ok().and_then(|place| senders.get(place));
+        let sender =
+            usize::try_from(sender_index).ok().and_then(|sender_index| senders.get(sender_index));
         let sender = *sender.ok_or(EntryError::Malformed("sender"))?;
         encoded.push((sender, input.bytes()?));
     }
@@ -86,7 +88,7 @@ pub(super) fn take_batch(input: &mut Reader<'_>) -> Result<AdmitBatch, EntryErro
     Ok(AdmitBatch { transactions })
 }
 
-/// Appends a block.
+/// Encodes a block entry, except for its block access list.
 pub(super) fn put_block(block: &BlockEntry, out: &mut Writer) {
     block.header.encode(out.buffer());
     out.integer(block.pool_index);
@@ -101,7 +103,7 @@ pub(super) fn put_block(block: &BlockEntry, out: &mut Writer) {
     out.bytes(&block.subtrie_roots);
 }
 
-/// Decodes [`put_block`]. Neither function handles the block access list.
+/// Decodes the output of [`put_block`]. Neither function handles the block access list.
 pub(super) fn take_block(input: &mut Reader<'_>) -> Result<BlockEntry, EntryError> {
     let header = Header::decode(input.buffer())?;
     let pool_index = input.integer()?;
@@ -153,9 +155,9 @@ fn take_ids(input: &mut Reader<'_>) -> Result<Vec<AdmissionId>, EntryError> {
     while ids.len() < count {
         let start = input.difference(end)?;
         let length = input.integer()?;
-        let left = (count - ids.len()) as u64;
+        let remaining = (count - ids.len()) as u64;
         let last = start.checked_add(length.wrapping_sub(1));
-        let (1.., Some(last)) = (if length <= left { length } else { 0 }, last) else {
+        let Some(last) = last.filter(|_| (1..=remaining).contains(&length)) else {
             return Err(EntryError::Malformed("transaction run"));
         };
         ids.extend((start..=last).map(AdmissionId));
@@ -191,17 +193,17 @@ fn put_account(diff: &AccountDiff, out: &mut Writer) {
         AccountChange::Set(account) if account.has_code() => (SET_WITH_CODE, Some(account)),
         AccountChange::Set(account) => (SET, Some(account)),
     };
-    let mut head = kind;
+    let mut flags = kind;
     if diff.storage_wiped {
-        head |= WIPED;
+        flags |= WIPED;
     }
     if !diff.storage.is_empty() {
-        head |= HAS_STORAGE;
+        flags |= HAS_STORAGE;
     }
     if account.is_some_and(|account| account.nonce != 0) {
-        head |= HAS_NONCE;
+        flags |= HAS_NONCE;
     }
-    out.byte(head);
+    out.byte(flags);
     if let Some(account) = account {
         if account.nonce != 0 {
             out.integer(account.nonce);
@@ -229,15 +231,15 @@ pub(super) fn take_diff(input: &mut Reader<'_>) -> Result<StateDiff, EntryError>
 
 fn take_account(input: &mut Reader<'_>) -> Result<AccountDiff, EntryError> {
     let address = input.address()?;
-    let head = input.byte()?;
-    if head & !CHANGE_BITS != 0 {
+    let flags = input.byte()?;
+    if flags & !CHANGE_BITS != 0 {
         return Err(EntryError::Malformed("account change"));
     }
-    let change = match head & CHANGE_MASK {
+    let change = match flags & CHANGE_MASK {
         UNCHANGED => AccountChange::Unchanged,
         DELETED => AccountChange::Deleted,
         kind => {
-            let nonce = if head & HAS_NONCE != 0 { input.integer()? } else { 0 };
+            let nonce = if flags & HAS_NONCE != 0 { input.integer()? } else { 0 };
             let balance = input.number()?;
             let code_hash = match kind {
                 SET_WITH_CODE => B256::from_slice(input.raw(32)?),
@@ -246,39 +248,39 @@ fn take_account(input: &mut Reader<'_>) -> Result<AccountDiff, EntryError> {
             AccountChange::Set(Account { nonce, balance, code_hash })
         }
     };
-    let slots = if head & HAS_STORAGE != 0 { input.count()? } else { 0 };
+    let slots = if flags & HAS_STORAGE != 0 { input.count()? } else { 0 };
     let storage =
         (0..slots).map(|_| Ok(SlotChange { slot: input.number()?, value: input.number()? }));
     let storage = storage.collect::<Result<_, EntryError>>()?;
-    Ok(AccountDiff { address, change, storage_wiped: head & WIPED != 0, storage })
+    Ok(AccountDiff { address, change, storage_wiped: flags & WIPED != 0, storage })
 }
 
 fn put_receipts(receipts: &[Receipt], out: &mut Writer) {
     out.count(receipts.len());
     let mut cumulative = 0u64;
-    let mut gas_before = 0u64;
+    let mut previous_gas = 0u64;
     for receipt in receipts {
         let gas = receipt.cumulative_gas_used.wrapping_sub(cumulative);
         cumulative = receipt.cumulative_gas_used;
-        let mut head = match receipt.status {
+        let mut flags = match receipt.status {
             Eip658Value::Eip658(false) => STATUS_FAILED,
             Eip658Value::Eip658(true) => STATUS_SUCCEEDED,
             Eip658Value::PostState(_) => STATUS_ROOT,
         };
-        if gas == gas_before {
-            head |= SAME_GAS;
+        if gas == previous_gas {
+            flags |= SAME_GAS;
         }
-        let many = receipt.logs.len() >= usize::from(LOGS_MANY);
-        let logs = if many { LOGS_MANY } else { receipt.logs.len() as u8 };
-        out.byte(head | logs << LOG_COUNT_SHIFT);
+        let has_many_logs = receipt.logs.len() >= usize::from(LOGS_MANY);
+        let logs = if has_many_logs { LOGS_MANY } else { receipt.logs.len() as u8 };
+        out.byte(flags | logs << LOG_COUNT_SHIFT);
         if let Eip658Value::PostState(root) = &receipt.status {
             out.raw(root.as_slice());
         }
-        if gas != gas_before {
+        if gas != previous_gas {
             out.integer(gas);
-            gas_before = gas;
+            previous_gas = gas;
         }
-        if many {
+        if has_many_logs {
             out.count(receipt.logs.len());
         }
         for log in &receipt.logs {
@@ -311,33 +313,33 @@ fn take_receipts(input: &mut Reader<'_>) -> Result<Vec<Receipt>, EntryError> {
     let mut receipts = Vec::with_capacity(count);
     let mut cumulative = 0u64;
     let mut gas = 0u64;
-    let mut room = BLOCK_LOG_BYTES_MAX;
+    let mut remaining_log_bytes = BLOCK_LOG_BYTES_MAX;
     for _ in 0..count {
-        let head = input.byte()?;
-        let status = match head & STATUS_MASK {
+        let flags = input.byte()?;
+        let status = match flags & STATUS_MASK {
             STATUS_FAILED => Eip658Value::Eip658(false),
             STATUS_SUCCEEDED => Eip658Value::Eip658(true),
             STATUS_ROOT => Eip658Value::PostState(B256::from_slice(input.raw(32)?)),
             _ => return Err(EntryError::Malformed("receipt status")),
         };
-        if head & SAME_GAS == 0 {
+        if flags & SAME_GAS == 0 {
             gas = input.integer()?;
         }
         cumulative = cumulative.wrapping_add(gas);
-        let log_count = match head >> LOG_COUNT_SHIFT {
+        let log_count = match flags >> LOG_COUNT_SHIFT {
             LOGS_MANY => input.count()?,
             logs => usize::from(logs),
         };
         let mut logs = Vec::with_capacity(log_count.min(usize::from(LOGS_MANY)));
         for _ in 0..log_count {
-            logs.push(take_log(input, &mut room)?);
+            logs.push(take_log(input, &mut remaining_log_bytes)?);
         }
         receipts.push(Receipt { status, cumulative_gas_used: cumulative, logs });
     }
     Ok(receipts)
 }
 
-fn take_log(input: &mut Reader<'_>, room: &mut usize) -> Result<Log, EntryError> {
+fn take_log(input: &mut Reader<'_>, remaining_log_bytes: &mut usize) -> Result<Log, EntryError> {
     let address = input.address()?;
     let topic_count = input.count()?;
     let mut topics = Vec::with_capacity(topic_count);
@@ -346,7 +348,8 @@ fn take_log(input: &mut Reader<'_>, room: &mut usize) -> Result<Log, EntryError>
     }
     let length = usize::try_from(input.integer()?).unwrap_or(usize::MAX);
     let needed = length.saturating_add(32 * topics.len());
-    *room = room.checked_sub(needed).ok_or(EntryError::Malformed("logs too long"))?;
+    *remaining_log_bytes =
+        remaining_log_bytes.checked_sub(needed).ok_or(EntryError::Malformed("logs too long"))?;
     let data = if length.is_multiple_of(32) {
         // Each word takes at least one byte of the input.
         let mut data = Vec::with_capacity(length.min(32 * input.buffer().len()));

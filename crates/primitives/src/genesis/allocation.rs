@@ -8,13 +8,13 @@ use alloy_rlp::{Decodable, Encodable, RlpDecodable, RlpEncodable};
 use alloy_trie::{HashBuilder, Nibbles, TrieAccount, root::storage_root_unhashed};
 use std::{collections::BTreeMap, fmt, iter};
 
-/// Packed bytes of one of the [parts](Allocation::parts), unless a single partition has more.
+/// The target packed size of each chunk of [`Allocation::parts`]. A single partition may exceed it.
 const PART_BYTES: usize = 64 << 10;
 
-/// The accounts of block 0. They are unpacked one partition at a time.
+/// The accounts of the genesis block, in packed form. They are unpacked one partition at a time.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Allocation {
-    /// Records by the first byte of their hashed address, in the order in which they were inserted.
+    /// Packed accounts keyed by the first byte of their hashed address, in insertion order.
     partitions: BTreeMap<u8, Vec<u8>>,
 }
 
@@ -48,7 +48,7 @@ impl Allocation {
         record.encode(self.partitions.entry(keccak256(address)[0]).or_default());
     }
 
-    /// Returns one account. Reads its whole partition.
+    /// Returns the account at this address. The lookup decodes its whole partition.
     pub fn get(&self, address: Address) -> Option<GenesisAccount> {
         let records = self.records(keccak256(address)[0]);
         records.filter(|record| record.address == address).last().map(GenesisAccount::from)

@@ -1,15 +1,15 @@
-//! Allowlists in a genesis file. Of those of other clients, ev-reth's is translated, and
-//! Subnet-EVM's are refused.
+//! Other clients' allowlist keys in a genesis file: ev-reth's is translated, and Subnet-EVM's are
+//! refused.
 
 use super::KeyEffect;
 use alloy_genesis::ChainConfig;
 use serde_json::{Map, Value};
 
-/// ev-reth's section of `config`.
+/// The key of ev-reth's section in `config`.
 const EVOLVE: &str = "evolve";
-/// The list of deployers in that section. An empty list allows every account.
+/// The key of ev-reth's deployer allowlist. An empty list allows every account.
 const DEPLOYERS: &str = "deployAllowlist";
-/// The first block that ev-reth applies the list to.
+/// The key of the first block to which ev-reth applies its deployer allowlist.
 const ACTIVATION: &str = "deployAllowlistActivationHeight";
 
 /// Moves ev-reth's list to `deployers` in `options`, the content of `config.blockraft`.
@@ -32,8 +32,8 @@ pub(super) fn translate(config: &mut ChainConfig, options: &mut Map<String, Valu
     }
 }
 
-/// Returns the config for a chain's specification, which is copied often and served to every
-/// client, so it has no lists.
+/// Returns the config without allowlists, for the chain specification, which is copied often and
+/// served to every client.
 pub(super) fn without_lists(config: &ChainConfig) -> ChainConfig {
     let mut config = config.clone();
     if let Some(options) = config.extra_fields.get_mut("blockraft").and_then(Value::as_object_mut) {
@@ -42,32 +42,34 @@ pub(super) fn without_lists(config: &ChainConfig) -> ChainConfig {
     config
 }
 
-/// Returns whether [`review`] covers a key of `config`, given in lower case.
+/// Returns whether a lower-case key of `config` is one of the other clients' allowlist keys that
+/// [`review`] handles.
 pub(super) fn covers(key: &str) -> bool {
     matches!(key, EVOLVE | "txallowlistconfig" | "contractdeployerallowlistconfig")
 }
 
-/// Returns the finding on a key that [`covers`] accepts, or `None` if the key is obeyed.
+/// Returns the diagnostic for a key that [`covers`] accepts, or `None` if the key is honoured.
 pub(super) fn review(key: &str, value: &Value) -> Option<(KeyEffect, &'static str)> {
     if key != EVOLVE {
         let advice = "is a precompile of Subnet-EVM, and without it the chain would be open to every account: list the \
             accounts in `config.blockraft.senders` or `config.blockraft.deployers` instead";
         return Some((KeyEffect::Refused, advice));
     }
-    let set = || value.as_object().into_iter().flatten().filter(|(_, value)| !is_unset(value));
-    let has = |name: &str| set().any(|(key, _)| key.eq_ignore_ascii_case(name));
-    if has("baseFeeSink") || has("mintAdmin") {
+    let set_fields =
+        || value.as_object().into_iter().flatten().filter(|(_, value)| !is_unset(value));
+    let has_field = |name: &str| set_fields().any(|(key, _)| key.eq_ignore_ascii_case(name));
+    if has_field("baseFeeSink") || has_field("mintAdmin") {
         let advice = "has `baseFeeSink` or `mintAdmin`, which are not supported: base fees are burnt, and no precompile mints";
         return Some((KeyEffect::Refused, advice));
     }
-    let advice = if has(DEPLOYERS) {
+    let advice = if has_field(DEPLOYERS) {
         "has a `deployAllowlist` without effect: `config.blockraft` overrides it"
-    } else if has(ACTIVATION) {
+    } else if has_field(ACTIVATION) {
         "has a `deployAllowlistActivationHeight` without effect: the list of deployers applies from the start"
     } else {
         "has no effect here, apart from `deployAllowlist`"
     };
-    set().next().map(|_| (KeyEffect::Ignored, advice))
+    set_fields().next().map(|_| (KeyEffect::Ignored, advice))
 }
 
 /// Returns whether a value of ev-reth's section means the same as its absence.

@@ -19,8 +19,9 @@ pub struct Difference {
 
 impl fmt::Display for Difference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let said = |value: &Option<String>| value.clone().unwrap_or_else(|| "nothing".to_owned());
-        write!(f, "{}: {}, not {}", self.key, said(&self.first), said(&self.second))
+        let display =
+            |value: &Option<String>| value.clone().unwrap_or_else(|| "nothing".to_owned());
+        write!(f, "{}: {}, not {}", self.key, display(&self.first), display(&self.second))
     }
 }
 
@@ -47,7 +48,7 @@ impl ClusterGenesis {
         differences
     }
 
-    /// The accounts that differ from those of `other`.
+    /// Returns the genesis accounts that differ from those of `other`.
     pub fn account_differences(&self, other: &Self) -> impl Iterator<Item = Difference> {
         (0..=u8::MAX).flat_map(|partition| {
             let [first, second] = [&self.accounts, &other.accounts]
@@ -59,7 +60,7 @@ impl ClusterGenesis {
     }
 }
 
-/// Formats a value. A long array, such as an allowlist, is summarized.
+/// Formats a JSON value for a message. A long array, such as an allowlist, is summarized.
 fn describe(value: &Value) -> String {
     const SHOWN_COUNT_MAX: usize = 8;
     match value {

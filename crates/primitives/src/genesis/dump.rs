@@ -1,5 +1,5 @@
-//! A chain that begins with the state after a block: geth's `dump` in both its forms, and the lines
-//! of reth's `init-state`.
+//! Starts a chain from a state dump: geth's `dump` in both its forms, or the lines of reth's
+//! `init-state`.
 
 use super::{Allocation, ClusterGenesis, ClusterOptions, GenesisError, file};
 use crate::text::text_reader;
@@ -17,8 +17,8 @@ use std::{
     io::{BufReader, Read},
 };
 
-/// An object at the top of a dump: one account, all accounts, or the root alone. Roots and hashes
-/// are computed, not read.
+/// A top-level JSON object of a state dump: one account, all accounts, or only the root. Roots and
+/// hashes are computed, not read.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Item {
@@ -36,14 +36,14 @@ struct Item {
 
 struct Number(U256);
 
-/// The map of all accounts, packed as it is read.
+/// A state dump's map of all accounts, packed as it is read.
 struct Accounts(Allocation);
 
 struct Slots(BTreeMap<B256, B256>);
 
 impl ClusterGenesis {
-    /// Returns the chain with these rules whose first block is `header`, and whose state is that of
-    /// the dump.
+    /// Returns a genesis with this chain config whose first block is `header`, and whose state
+    /// comes from the dump.
     pub fn with_dump(self, header: &Header, mut dump: impl Read) -> Result<Self, GenesisError> {
         let accounts = read(&mut dump)?;
         let mut genesis = Genesis {
@@ -67,15 +67,15 @@ impl ClusterGenesis {
     }
 }
 
-/// Decodes the first header of a chain whose accounts have this root.
-pub(super) fn first_header(rlp: &[u8], got: B256) -> Result<Header, GenesisError> {
+/// Decodes the header of a chain's first block, and verifies that it has `state_root`.
+pub(super) fn first_header(rlp: &[u8], state_root: B256) -> Result<Header, GenesisError> {
     let header: Header = alloy_rlp::decode_exact(rlp).map_err(GenesisError::Header)?;
     let number = header.number;
     let expected = header.state_root;
-    if got == expected {
+    if state_root == expected {
         Ok(header)
     } else {
-        Err(GenesisError::StateRoot { number, got, expected })
+        Err(GenesisError::StateRoot { number, got: state_root, expected })
     }
 }
 
@@ -83,24 +83,26 @@ pub(super) fn first_header(rlp: &[u8], got: B256) -> Result<Header, GenesisError
 /// in this crate.
 fn read(dump: &mut dyn Read) -> Result<Allocation, GenesisError> {
     let text = BufReader::new(text_reader(dump).map_err(file::read_error)?);
-    let mut all = Allocation::default();
+    let mut allocation = Allocation::default();
     let mut has_accounts = false;
-    for item in serde_json::Deserializer::from_reader(text).into_iter::<Item>() {
-        let mut item = item.map_err(GenesisError::Dump)?;
-        if let Some(result) = item.result.take() {
-            item = *result;
+    for object in serde_json::Deserializer::from_reader(text).into_iter::<Item>() {
+        let mut object = object.map_err(GenesisError::Dump)?;
+        if let Some(result) = object.result.take() {
+            object = *result;
         }
-        has_accounts |= item.accounts.is_some() || item.balance.is_some() || item.address.is_some();
-        if let Some(Accounts(accounts)) = item.accounts.take() {
-            all = accounts;
-        } else if item.balance.is_some() || item.address.is_some() {
-            item.add_to(&mut all)
+        has_accounts |=
+            object.accounts.is_some() || object.balance.is_some() || object.address.is_some();
+        if let Some(Accounts(accounts)) = object.accounts.take() {
+            allocation = accounts;
+        } else if object.balance.is_some() || object.address.is_some() {
+            object
+                .add_to(&mut allocation)
                 .map_err(|problem| GenesisError::Dump(serde_json::Error::custom(problem)))?;
         }
     }
     let problem = "no accounts found: expected the output of `geth dump`, or the lines of reth's `init-state`";
     has_accounts
-        .then_some(all)
+        .then_some(allocation)
         .ok_or_else(|| GenesisError::Dump(serde_json::Error::custom(problem)))
 }
 
@@ -146,9 +148,9 @@ impl<'de> Visitor<'de> for Accounts {
     }
 
     fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
-        while let Some((address, mut item)) = map.next_entry::<String, Item>()? {
-            item.address = item.address.or_else(|| address.parse().ok());
-            item.add_to(&mut self.0).map_err(A::Error::custom)?;
+        while let Some((address, mut object)) = map.next_entry::<String, Item>()? {
+            object.address = object.address.or_else(|| address.parse().ok());
+            object.add_to(&mut self.0).map_err(A::Error::custom)?;
         }
         Ok(self)
     }

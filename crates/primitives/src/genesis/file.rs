@@ -1,6 +1,6 @@
 //! Parses genesis files as leniently as geth: keys are case-insensitive, and numbers may be JSON
 //! numbers or strings, decimal or hexadecimal. Other clients' keys are ignored in accounts and kept
-//! in `config`, where `foreign.rs` reviews them.
+//! in `config`, where they are diagnosed later.
 
 use super::{Allocation, GenesisError, OPTION_KEYS, OPTION_NUMBERS, SIGNERS_RULES_KEY};
 use crate::{
@@ -46,7 +46,7 @@ const CONFIG_NUMBERS: &[&str] =
 const BLOB_NUMBERS: &[&str] = &["target", "max", "baseFeeUpdateFraction"];
 const ACCOUNT: &[&str] = &["balance", "nonce", "code", "storage", "secretKey"];
 
-/// Whether a reader parses or skips `alloc`.
+/// Whether the genesis parser reads or skips the accounts in `alloc`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Accounts {
     Read,
@@ -60,11 +60,11 @@ pub(super) fn read(
 ) -> Result<(Genesis, Allocation, Option<Value>), GenesisError> {
     let file = TopLevel::read(&mut text_reader(bytes).map_err(read_error)?, Accounts::Read)?;
     let mut top = serde_json::Map::new();
-    let others = file.others.iter().map(|(key, raw)| (key.clone(), &**raw)).collect();
-    for (key, raw) in name_fields(others, "", &[TOP, TOP_NUMBERS])? {
+    let other_fields = file.others.iter().map(|(key, raw)| (key.clone(), &**raw)).collect();
+    for (key, raw) in name_fields(other_fields, "", &[TOP, TOP_NUMBERS])? {
         match &*key {
             "config" => drop(top.insert(key.into_owned(), config(raw)?)),
-            _ => insert(&mut top, key, raw, ("", &[TOP_NUMBERS]))?,
+            _ => insert(&mut top, key, raw, "", &[TOP_NUMBERS])?,
         }
     }
     for missing in ["config", "gasLimit"] {
@@ -76,17 +76,17 @@ pub(super) fn read(
     Ok((serde_json::from_value(Value::Object(top))?, file.allocation, clique))
 }
 
-/// Reads a genesis as this program writes it. Also returns whether it records the rules of a
-/// signers' chain.
+/// Parses a genesis in the form that this program writes. Also returns whether it records the rules
+/// of a proof-of-authority chain.
 pub(super) fn read_stored(
     text: &mut dyn Read,
-    accounts: Accounts,
+    alloc_mode: Accounts,
 ) -> Result<(Genesis, Allocation, bool), GenesisError> {
-    let TopLevel { others, allocation, .. } =
-        TopLevel::read(&mut text_reader(text).map_err(read_error)?, accounts)?;
-    let is_marked = others.iter().any(|(key, _)| key == SIGNERS_RULES_KEY);
-    let others = serde_json::to_string(&BTreeMap::from_iter(others))?;
-    Ok((serde_json::from_str(&others)?, allocation, is_marked))
+    let TopLevel { others: other_fields, allocation, .. } =
+        TopLevel::read(&mut text_reader(text).map_err(read_error)?, alloc_mode)?;
+    let has_poa_rules = other_fields.iter().any(|(key, _)| key == SIGNERS_RULES_KEY);
+    let other_fields = serde_json::to_string(&BTreeMap::from_iter(other_fields))?;
+    Ok((serde_json::from_str(&other_fields)?, allocation, has_poa_rules))
 }
 
 pub(super) fn read_error(error: io::Error) -> GenesisError {
@@ -95,15 +95,15 @@ pub(super) fn read_error(error: io::Error) -> GenesisError {
 
 fn config(raw: &RawValue) -> Result<Value, GenesisError> {
     let mut config = serde_json::Map::new();
-    let fork_keys = FORK_KEYS.as_slice();
-    for (key, raw) in fields(raw.get(), "config.", &[CONFIG, CONFIG_NUMBERS, fork_keys])? {
+    let hardfork_keys = FORK_KEYS.as_slice();
+    for (key, raw) in fields(raw.get(), "config.", &[CONFIG, CONFIG_NUMBERS, hardfork_keys])? {
         match &*key {
             "blockraft" => drop(config.insert(key.into_owned(), blockraft(raw)?)),
             "clique" if raw.get() != "null" => drop(config.insert(key.into_owned(), clique(raw)?)),
             "blobSchedule" if raw.get() != "null" => {
                 config.insert(key.into_owned(), blob_schedule(raw)?);
             }
-            _ => insert(&mut config, key, raw, ("config.", &[CONFIG_NUMBERS, fork_keys]))?,
+            _ => insert(&mut config, key, raw, "config.", &[CONFIG_NUMBERS, hardfork_keys])?,
         }
     }
     if !config.contains_key("chainId") {
@@ -116,7 +116,7 @@ fn blockraft(raw: &RawValue) -> Result<Value, GenesisError> {
     let mut options = serde_json::Map::new();
     let path = "config.blockraft.";
     for (key, raw) in fields(raw.get(), path, &[OPTION_KEYS, OPTION_NUMBERS])? {
-        insert(&mut options, key, raw, (path, &[OPTION_NUMBERS]))?;
+        insert(&mut options, key, raw, path, &[OPTION_NUMBERS])?;
     }
     Ok(Value::Object(options))
 }
@@ -128,7 +128,7 @@ fn clique(raw: &RawValue) -> Result<Value, GenesisError> {
     let path = "config.clique.";
     for (key, raw) in fields(raw.get(), path, &[])? {
         if raw.get() != "null" {
-            insert(&mut section, key, raw, (path, &[&["period", "epoch"]]))?;
+            insert(&mut section, key, raw, path, &[&["period", "epoch"]])?;
         }
     }
     Ok(Value::Object(section))
@@ -136,14 +136,14 @@ fn clique(raw: &RawValue) -> Result<Value, GenesisError> {
 
 fn blob_schedule(raw: &RawValue) -> Result<Value, GenesisError> {
     let mut schedule = serde_json::Map::new();
-    let forks = fields(raw.get(), "config.blobSchedule.", &[&Vec::from_iter(blob_forks())])?;
-    for (fork, raw) in forks.into_iter().filter(|(_, raw)| raw.get() != "null") {
+    let hardforks = fields(raw.get(), "config.blobSchedule.", &[&Vec::from_iter(blob_forks())])?;
+    for (hardfork, raw) in hardforks.into_iter().filter(|(_, raw)| raw.get() != "null") {
         let mut limits = serde_json::Map::new();
-        let path = format!("config.blobSchedule.{fork}.");
+        let path = format!("config.blobSchedule.{hardfork}.");
         for (key, raw) in fields(raw.get(), &path, &[BLOB_NUMBERS])? {
-            insert(&mut limits, key, raw, (&path, &[BLOB_NUMBERS]))?;
+            insert(&mut limits, key, raw, &path, &[BLOB_NUMBERS])?;
         }
-        schedule.insert(fork.into_owned(), Value::Object(limits));
+        schedule.insert(hardfork.into_owned(), Value::Object(limits));
     }
     Ok(Value::Object(schedule))
 }
@@ -154,12 +154,13 @@ fn insert(
     object: &mut serde_json::Map<String, Value>,
     key: Cow<'static, str>,
     raw: &RawValue,
-    (path, numbers): (&str, &[&[&str]]),
+    path: &str,
+    numeric_keys: &[&[&str]],
 ) -> Result<(), GenesisError> {
     if raw.get() == "null" && matches!(key, Cow::Borrowed(_)) {
         return Ok(());
     }
-    let value = if numbers.iter().any(|list| list.contains(&&*key)) {
+    let value = if numeric_keys.iter().any(|list| list.contains(&&*key)) {
         let number = number(raw, || format!("{path}{key}"))?;
         match u64::try_from(number) {
             // alloy's type for the top-level fields accepts only strings.
@@ -173,12 +174,12 @@ fn insert(
     Ok(())
 }
 
-/// The outermost object of a file. Accounts are packed as they are read, so that the file is never
-/// in memory as a whole.
+/// A serde visitor for the outermost object of a genesis file. Accounts are packed as they are
+/// read, so that the file is never in memory as a whole.
 struct TopLevel {
     accounts: Accounts,
     allocation: Allocation,
-    /// All members but `alloc`.
+    /// All top-level fields except `alloc`.
     others: Vec<(String, Box<RawValue>)>,
     /// The typed error that stopped parsing. It is kept here because serde's errors carry only
     /// text.
@@ -187,9 +188,13 @@ struct TopLevel {
 
 impl TopLevel {
     // Not generic, so the parser is compiled and optimised once, in this crate.
-    fn read(text: &mut dyn Read, accounts: Accounts) -> Result<Self, GenesisError> {
-        let mut top =
-            Self { accounts, allocation: Allocation::default(), others: Vec::new(), refusal: None };
+    fn read(text: &mut dyn Read, alloc_mode: Accounts) -> Result<Self, GenesisError> {
+        let mut top = Self {
+            accounts: alloc_mode,
+            allocation: Allocation::default(),
+            others: Vec::new(),
+            refusal: None,
+        };
         let mut json = serde_json::Deserializer::from_reader(BufReader::new(text));
         match json.deserialize_map(&mut top).and_then(|()| json.end()) {
             Ok(()) => Ok(top),
@@ -229,7 +234,7 @@ impl<'de> Visitor<'de> for &mut TopLevel {
     }
 }
 
-/// Reads `alloc`, one account after the other.
+/// A serde visitor that reads a genesis file's `alloc`, one account at a time.
 struct AllocReader<'a> {
     /// Receives the error of an account that cannot be parsed.
     refusal: &'a mut Option<GenesisError>,
@@ -274,12 +279,12 @@ fn account(address: &str, raw: &RawValue) -> Result<(Address, GenesisAccount), G
     let parsed = parsed.ok_or_else(|| GenesisError::Address { got: shorten(address) })?;
     let mut account = GenesisAccount::default();
     for (key, raw) in fields(raw.get(), &path, &[ACCOUNT])? {
-        let named = || format!("{path}{key}");
+        let key_path = || format!("{path}{key}");
         match &*key {
             _ if raw.get() == "null" => {}
-            "balance" => account.balance = number(raw, named)?,
+            "balance" => account.balance = number(raw, key_path)?,
             "nonce" => {
-                let nonce = u64::try_from(number(raw, named)?);
+                let nonce = u64::try_from(number(raw, key_path)?);
                 account.nonce = Some(nonce.map_err(|_| invalid(&key, raw))?);
             }
             "code" => {
@@ -337,7 +342,7 @@ pub(super) fn shorten(text: &str) -> String {
     }
 }
 
-/// Parses the members of a JSON object in order. Keys that match one in `known` case-insensitively
+/// Parses the fields of a JSON object in order. Keys that match one in `known` case-insensitively
 /// get its spelling; the others keep theirs.
 fn fields<'a>(
     text: &'a str,
@@ -354,26 +359,27 @@ fn name_fields<'a>(
     known: &[&[&'static str]],
 ) -> Result<Vec<(Cow<'static, str>, &'a RawValue)>, GenesisError> {
     let mut values = BTreeMap::<&str, (String, &str)>::new();
-    let mut named = Vec::with_capacity(fields.len());
+    let mut normalized = Vec::with_capacity(fields.len());
     for (spelling, raw) in fields {
-        let same = |name: &&&'static str| name.eq_ignore_ascii_case(&spelling);
-        let Some(&name) = known.iter().copied().flatten().find(same) else {
-            named.push((Cow::Owned(spelling), raw));
+        let is_same_key = |name: &&&'static str| name.eq_ignore_ascii_case(&spelling);
+        let Some(&name) = known.iter().copied().flatten().find(is_same_key) else {
+            normalized.push((Cow::Owned(spelling), raw));
             continue;
         };
-        named.push((Cow::Borrowed(name), raw));
-        let before = values.insert(name, (spelling.clone(), raw.get()));
-        let differs = |(before, value): &(String, &str)| *before != spelling && *value != raw.get();
-        if let Some((before, _)) = before.filter(differs) {
-            let first = format!("{path}{before}");
+        normalized.push((Cow::Borrowed(name), raw));
+        let previous = values.insert(name, (spelling.clone(), raw.get()));
+        let differs =
+            |(previous, value): &(String, &str)| *previous != spelling && *value != raw.get();
+        if let Some((previous, _)) = previous.filter(differs) {
+            let first = format!("{path}{previous}");
             let second = format!("{path}{spelling}");
             return Err(GenesisError::Twice { first, second });
         }
     }
-    Ok(named)
+    Ok(normalized)
 }
 
-/// The members of a JSON object in their original order, including duplicates.
+/// The unparsed fields of a JSON object in their original order, including duplicates.
 struct Fields<'a>(Vec<(String, &'a RawValue)>);
 
 impl<'de> Deserialize<'de> for Fields<'de> {

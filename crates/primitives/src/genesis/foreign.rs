@@ -1,11 +1,11 @@
-//! Keys of other clients' genesis files: those that have an option here are translated, the others
-//! are reported.
+//! Handles the keys of other clients' genesis files: those with an equivalent cluster option are
+//! translated, and the others are reported.
 //!
 //! The keys themselves stay in `config` as they were written, because the cluster id is a hash of
 //! it.
 
 use super::{
-    ClusterGenesis, allowlists, forks,
+    ClusterGenesis, KeyEffect, KeyFinding, allowlists, forks,
     values::{field, is_true, member, number},
 };
 use crate::{
@@ -16,12 +16,12 @@ use crate::{
 };
 use alloy_genesis::ChainConfig;
 use serde_json::{Map, Value};
-use std::fmt;
 
-/// A fork scheduled this many seconds ahead (ten years) is treated as never activating.
+/// A hardfork scheduled more than this many seconds ahead (ten years) is treated as never
+/// activating.
 const DISTANT_SECONDS: u64 = 10 * 365 * 86_400;
 
-/// Besu's keys for the forks of Ethereum Classic, in lower case.
+/// Besu's keys for the hardforks of Ethereum Classic, in lower case.
 const CLASSIC_FORK_KEYS: &[&str] = &[
     "ecip1015block",
     "diehardblock",
@@ -36,67 +36,41 @@ const CLASSIC_FORK_KEYS: &[&str] = &[
     "spiralblock",
 ];
 
-/// A key of a genesis file that does not do what its author expects.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct KeyFinding {
-    /// The key, as the file spells it.
-    pub key: String,
-    /// The severity of the finding.
-    pub effect: KeyEffect,
-    /// An explanation, and the suggested fix.
-    pub advice: &'static str,
-}
-
-/// The severity of a [`KeyFinding`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum KeyEffect {
-    /// The chain would accept different blocks or transactions than the file describes, so creating
-    /// a data directory is refused.
-    Refused,
-    /// The key has no effect.
-    Ignored,
-}
-
-impl fmt::Display for KeyFinding {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "`{}` {}", self.key.escape_debug(), self.advice)
-    }
-}
-
 impl ClusterGenesis {
-    /// Returns the keys that this release does not honour. `now` is Unix time in seconds.
+    /// Returns a diagnostic for each genesis key that this release does not honour. `now` is Unix
+    /// time in seconds.
     pub fn review(&self, now: u64) -> Vec<KeyFinding> {
         let config = &self.genesis.config;
-        let mut findings = Vec::new();
-        let mut note = |key: &str, (effect, advice)| {
+        let mut diagnostics = Vec::new();
+        let mut report = |key: &str, (severity, advice)| {
             let is_accepted =
                 self.options.ignored_keys.iter().any(|name| name.eq_ignore_ascii_case(key));
-            let effect = if is_accepted { KeyEffect::Ignored } else { effect };
-            findings.push(KeyFinding { key: key.to_owned(), effect, advice });
+            let severity = if is_accepted { KeyEffect::Ignored } else { severity };
+            diagnostics.push(KeyFinding { key: key.to_owned(), effect: severity, advice });
         };
         if self.genesis.timestamp > TIMESTAMP_SECONDS_MAX {
             let advice = "looks like milliseconds, and the chain's time would stand still: give seconds since 1970";
-            note("timestamp", (KeyEffect::Refused, advice));
+            report("timestamp", (KeyEffect::Refused, advice));
         }
         for key in FORK_KEYS.iter().filter(|key| key.ends_with("Time")) {
             if self.spec.fork_start(key).is_some_and(|time| time > TIMESTAMP_SECONDS_MAX) {
                 let advice =
                     "looks like milliseconds, so the fork never begins: give seconds since 1970";
-                note(key, (KeyEffect::Ignored, advice));
+                report(key, (KeyEffect::Ignored, advice));
             }
         }
         if let Some(time) = config.bogota_time {
-            note("bogotaTime", unknown_fork(time, now));
+            report("bogotaTime", unknown_fork(time, now));
         }
         for (key, advice) in self.spec.signers().into_iter().flat_map(Signers::refused_keys) {
-            note(key, (KeyEffect::Refused, *advice));
+            report(key, (KeyEffect::Refused, *advice));
         }
         for (key, value) in config.extra_fields.iter() {
-            if let Some(finding) = self.review_key(&key.to_ascii_lowercase(), value, now) {
-                note(key, finding);
+            if let Some(diagnostic) = self.review_key(&key.to_ascii_lowercase(), value, now) {
+                report(key, diagnostic);
             }
         }
-        findings
+        diagnostics
     }
 
     fn review_key(&self, key: &str, value: &Value, now: u64) -> Option<(KeyEffect, &'static str)> {
@@ -157,8 +131,8 @@ impl ClusterGenesis {
 
 fn unknown_fork(time: u64, now: u64) -> (KeyEffect, &'static str) {
     let is_distant = time > now.saturating_add(DISTANT_SECONDS);
-    let effect = if is_distant { KeyEffect::Ignored } else { KeyEffect::Refused };
-    (effect, "schedules a fork that this release cannot run: blocks would keep the older rules")
+    let severity = if is_distant { KeyEffect::Ignored } else { KeyEffect::Refused };
+    (severity, "schedules a fork that this release cannot run: blocks would keep the older rules")
 }
 
 /// Translates other clients' keys into the equivalent options in `config.blockraft`, unless those
@@ -174,8 +148,8 @@ pub(super) fn translate(config: &mut ChainConfig, clique: Option<&Value>) {
     if let Some(limit) = code_size_limit(config) {
         options.entry("codeSizeLimit").or_insert_with(|| limit.into());
     }
-    if let Some(signers) = Signers::read(config).filter(|_| !forks::ignores_engine(config)) {
-        let first = signers.at(0);
+    if let Some(poa_schedule) = Signers::read(config).filter(|_| !forks::ignores_engine(config)) {
+        let first = poa_schedule.at(0);
         let times = match clique.filter(|_| first.engine == SignerEngine::Clique) {
             Some(section) => clique_block_times(section),
             None => [first.block_time_ms, first.empty_block_time_ms],
@@ -192,8 +166,8 @@ pub(super) fn translate(config: &mut ChainConfig, clique: Option<&Value>) {
     }
 }
 
-/// Returns Besu's limit of code size, or Quorum's, in bytes. `None` if there is none, or if it
-/// changes at a later block.
+/// Returns the code size limit that Besu's or GoQuorum's keys set, in bytes. Returns `None` if
+/// there is none, or if it changes at a later block.
 fn code_size_limit(config: &ChainConfig) -> Option<u64> {
     let transitions = field(config, "transitions").filter(|_| Signers::read(config).is_some());
     if let [(block, kib), later @ ..] = &transitions.map(code_size_steps).unwrap_or_default()[..] {
@@ -213,8 +187,8 @@ fn code_size_limit(config: &ChainConfig) -> Option<u64> {
     number(kib)?.checked_mul(1024)
 }
 
-/// Returns the limits of code size in GoQuorum's `transitions`, as pairs of first block and KiB. A
-/// limit of zero is not set.
+/// Returns the code size limits in GoQuorum's `transitions`, as pairs of first block and KiB. A
+/// limit of zero counts as unset.
 fn code_size_steps(transitions: &Value) -> Vec<(u64, u64)> {
     let step = |transition: &Value| {
         let kib = number(member(transition, "contractSizeLimit")?).filter(|kib| *kib > 0)?;
@@ -264,7 +238,7 @@ mod tests {
     fn unsupported_genesis_keys_are_reported() {
         use KeyEffect::{Ignored, Refused};
         let steps = json!([{ "block": 0, "size": 32 }, { "block": 9, "size": 64 }]);
-        for (key, value, effect) in [
+        for (key, value, severity) in [
             ("bogotaTime", json!(0), Refused),
             ("verkleTime", json!(NOW + 86_400), Refused),
             ("bogotaTime", json!(99_999_999_999u64), Ignored),
@@ -276,16 +250,16 @@ mod tests {
             ("qbft", json!({ "blockreward": "much" }), Refused),
             ("txnSizeLimit", json!(64), Ignored),
         ] {
-            let effects = |keys| -> Vec<_> {
+            let severities = |keys| -> Vec<_> {
                 genesis(keys)
                     .review(NOW)
                     .into_iter()
-                    .map(|finding| (finding.key, finding.effect))
+                    .map(|diagnostic| (diagnostic.key, diagnostic.effect))
                     .collect()
             };
-            assert_eq!(effects(json!({ key: value })), [(key.to_owned(), effect)]);
+            assert_eq!(severities(json!({ key: value })), [(key.to_owned(), severity)]);
             let accepted = json!({ key: value, "blockraft": { "ignoredKeys": [key] } });
-            let mut accepted = effects(accepted);
+            let mut accepted = severities(accepted);
             accepted.dedup();
             assert_eq!(accepted, [(key.to_owned(), Ignored)]);
         }

@@ -1,5 +1,5 @@
-//! Completes the fork schedules of Besu's and GoQuorum's genesis files, which need not name every
-//! fork.
+//! Completes the hardfork schedules of Besu's and GoQuorum's genesis files, which need not name
+//! every hardfork.
 
 use super::values::{field, is_true, number};
 use crate::{
@@ -13,16 +13,16 @@ pub(super) fn is_quorum(config: &ChainConfig) -> bool {
     field(config, "isQuorum").is_some_and(is_true)
 }
 
-/// Returns whether the operator has listed the engine in `ignoredKeys`. The file is then read as
-/// earlier releases read it.
+/// Returns whether the operator has put the proof-of-authority engine's key in `ignoredKeys`. The
+/// file is then read as earlier releases read it.
 pub(super) fn ignores_engine(config: &ChainConfig) -> bool {
     let ignored =
-        config.extra_fields.get("blockraft").and_then(|own| own["ignoredKeys"].as_array());
+        config.extra_fields.get("blockraft").and_then(|options| options["ignoredKeys"].as_array());
     let is_engine = |key: &str| ENGINE_KEYS.iter().any(|engine| engine.eq_ignore_ascii_case(key));
     ignored.into_iter().flatten().filter_map(|key| key.as_str()).any(is_engine)
 }
 
-/// Writes the forks that the file implies into its config, and returns a description of each
+/// Writes the hardforks that the file implies into its config, and returns a description of each
 /// change.
 ///
 /// A complete and ordered schedule stays as it is, because the cluster id is a hash of it.
@@ -34,13 +34,14 @@ pub(super) fn complete(genesis: &mut Genesis) -> Vec<String> {
     let mut notes = Vec::new();
     let precedes_berlin = |london| config.berlin_block.is_none_or(|berlin| london < berlin);
     if is_quorum(config) && config.london_block.is_some_and(precedes_berlin) {
-        (config.london_block, config.arrow_glacier_block, config.gray_glacier_block) =
-            (None, None, None);
+        config.london_block = None;
+        config.arrow_glacier_block = None;
+        config.gray_glacier_block = None;
         notes.push("`londonBlock` and later forks have no effect, as in GoQuorum".to_owned());
     }
-    let fix = field(config, "constantinopleFixBlock").and_then(number);
-    if config.petersburg_block.is_none() && fix != config.constantinople_block {
-        config.petersburg_block = fix;
+    let constantinople_fix = field(config, "constantinopleFixBlock").and_then(number);
+    if config.petersburg_block.is_none() && constantinople_fix != config.constantinople_block {
+        config.petersburg_block = constantinople_fix;
     }
     let mut implied = Vec::new();
     let first_time = complete_times(config, &mut implied);
@@ -57,37 +58,42 @@ pub(super) fn complete(genesis: &mut Genesis) -> Vec<String> {
     notes
 }
 
-/// Completes the forks that begin at a time, and returns the time of the first.
+/// Adds the implied hardforks that activate by timestamp, and returns the timestamp of the first.
 fn complete_times(config: &mut ChainConfig, implied: &mut Vec<String>) -> Option<u64> {
-    let forks = Hardfork::required().rev().filter(|fork| fork.begins_at_time());
-    forks.fold(None, |next, fork| imply(config, fork, next, implied))
+    let hardforks = Hardfork::required().rev().filter(|hardfork| hardfork.begins_at_time());
+    hardforks.fold(None, |next, hardfork| imply(config, hardfork, next, implied))
 }
 
-/// Completes the forks that begin at a height. `next` is the height of the first fork after them.
+/// Adds the implied hardforks that activate by height. `next` is the height of the first hardfork
+/// after them.
 fn complete_blocks(config: &mut ChainConfig, mut next: Option<u64>, implied: &mut Vec<String>) {
-    for fork in Hardfork::all().rev().filter(|fork| fork.is_schedulable() && !fork.begins_at_time())
+    for hardfork in Hardfork::all()
+        .rev()
+        .filter(|hardfork| hardfork.is_schedulable() && !hardfork.begins_at_time())
     {
-        let start = fork.start(config);
-        next = match fork {
-            Hardfork::MuirGlacier => start.into_iter().chain(next).min(),
+        let activation = hardfork.start(config);
+        next = match hardfork {
+            Hardfork::MuirGlacier => activation.into_iter().chain(next).min(),
             // Without its own key, Petersburg begins with Constantinople.
-            Hardfork::Petersburg => start.or(next),
-            _ if fork.kind() == HardforkKind::Rules => imply(config, fork, next, implied),
-            _ => start.or(next),
+            Hardfork::Petersburg => activation.or(next),
+            _ if hardfork.kind() == HardforkKind::Rules => imply(config, hardfork, next, implied),
+            _ => activation.or(next),
         };
     }
 }
 
-/// Activates a missing fork together with the `next` one, and returns its activation point.
+/// Activates a missing hardfork together with the `next` one, and returns its activation point.
 fn imply(
     config: &mut ChainConfig,
-    fork: Hardfork,
+    hardfork: Hardfork,
     next: Option<u64>,
     implied: &mut Vec<String>,
 ) -> Option<u64> {
-    if let (None, Some(next)) = (fork.start(config), next) {
-        fork.set_start(config, Some(next));
-        implied.extend(fork.keys().iter().rev().map(|key| format!("{} {next}", key.name)));
+    if hardfork.start(config).is_none()
+        && let Some(next) = next
+    {
+        hardfork.set_start(config, Some(next));
+        implied.extend(hardfork.keys().iter().rev().map(|key| format!("{} {next}", key.name)));
     }
-    fork.start(config)
+    hardfork.start(config)
 }

@@ -1,4 +1,4 @@
-//! Upgrades a running chain to a named fork, together with all earlier forks that it lacks.
+//! Upgrades a running chain to a named hardfork, together with all earlier hardforks that it lacks.
 
 use crate::{ChainSpec, Hardfork};
 use alloy_consensus::Header;
@@ -6,51 +6,52 @@ use alloy_hardforks::ForkCondition;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// A request to activate a fork with the next block. Members derive the activation points when they
-/// apply the entry, because blocks that precede it in the log move the head.
+/// A request to activate a hardfork with the next block. Members derive the activation points when
+/// they apply the entry, because blocks that precede it in the log move the head.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct HardforkUpgrade {
-    /// The newest fork, by its key in a genesis file.
+    /// The genesis key of the hardfork to upgrade to.
     pub key: String,
-    /// The earliest activation time of time-based forks, in seconds since 1970. The leader sets it
-    /// from its clock.
+    /// The earliest activation time of time-based hardforks, in seconds since 1970. The leader sets
+    /// it from its clock.
     pub time: u64,
 }
 
 impl HardforkUpgrade {
-    /// Returns the keys of the forks that a chain can be upgraded to, oldest first.
+    /// Returns the keys of the hardforks that a chain can be upgraded to, oldest first.
     pub fn keys() -> impl Iterator<Item = &'static str> {
         upgrade_steps().map(|(key, _)| key)
     }
 
-    /// Returns whether the upgrade leads to the fork with this key, or to a later one.
+    /// Returns whether the upgrade leads to the hardfork with this key, or to a later one.
     pub fn includes(&self, key: &str) -> bool {
         self.forks().any(|(included, _)| included == key)
     }
 
-    /// Returns the activation points of the forks that are not active at `head`. Forks that were
-    /// scheduled for later move forward.
+    /// Returns the activation points of the included hardforks that are not active at `head`.
+    /// Hardforks that were scheduled for later are brought forward.
     pub fn activations(&self, spec: &ChainSpec, head: &Header) -> BTreeMap<String, Option<u64>> {
-        let is_active = |fork| match spec.activation(fork) {
+        let is_active = |hardfork| match spec.activation(hardfork) {
             ForkCondition::Timestamp(time) => time <= head.timestamp,
             condition => condition.active_at_block(head.number),
         };
         let block = head.number + 1;
         let time = self.time.max(head.timestamp + 1);
-        let missing = self.forks().filter(|(_, fork)| !is_active(*fork));
+        let missing = self.forks().filter(|(_, hardfork)| !is_active(*hardfork));
         let activation = |key: &str| Some(crate::chain_spec::place_of(key, block, time));
         missing.map(|(key, _)| (key.to_owned(), activation(key))).collect()
     }
 
-    /// Returns the forks up to the requested one, or none if its key is unknown.
+    /// Returns the hardforks up to the requested one, or none if its key is unknown.
     fn forks(&self) -> impl Iterator<Item = (&'static str, Hardfork)> {
-        upgrade_steps().take(Self::keys().position(|key| key == self.key).map_or(0, |at| at + 1))
+        upgrade_steps()
+            .take(Self::keys().position(|key| key == self.key).map_or(0, |position| position + 1))
     }
 }
 
-/// Returns each key of the forks that later ones require and that a running chain can schedule.
+/// Returns each key of the hardforks that later ones require and that a running chain can schedule.
 fn upgrade_steps() -> impl Iterator<Item = (&'static str, Hardfork)> {
-    let forks = Hardfork::required().filter(|fork| fork.is_schedulable());
-    forks.flat_map(|fork| fork.keys().iter().map(move |key| (key.name, fork)))
+    let hardforks = Hardfork::required().filter(|hardfork| hardfork.is_schedulable());
+    hardforks.flat_map(|hardfork| hardfork.keys().iter().map(move |key| (key.name, hardfork)))
 }

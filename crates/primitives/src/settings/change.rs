@@ -13,14 +13,14 @@ use std::collections::BTreeMap;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct SettingsChange {
-    /// The first block that the values apply to; by default the next one. Forks have their own
+    /// The first block that the values apply to; by default the next one. Hardforks have their own
     /// activation point.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub from_block: Option<u64>,
     /// The target gas limit. Each block moves towards it by up to 1/1024.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub gas_limit: Option<u64>,
-    /// Milliseconds between blocks; 0 cuts a block as soon as there is a transaction.
+    /// The block time in milliseconds. With 0, a block is built as soon as there is a transaction.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub block_time_ms: Option<u64>,
     /// Milliseconds between blocks while there are no transactions; 0 uses the normal block time.
@@ -29,7 +29,7 @@ pub struct SettingsChange {
     /// The minimum priority fee of a transaction, in wei per gas.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub min_priority_fee: Option<u64>,
-    /// Receives priority fees.
+    /// The account that receives priority fees.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fee_recipient: Option<Address>,
     /// The maximum code size of a new contract, in bytes.
@@ -43,19 +43,19 @@ pub struct SettingsChange {
     /// chain set it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub chain_id: Option<u64>,
-    /// Fork activations, by genesis file key: a time for `amsterdamTime`, a height for
-    /// `berlinBlock`. `None` cancels a fork that is not active yet.
+    /// Hardfork activations, by genesis file key: a time for `amsterdamTime`, a height for
+    /// `berlinBlock`. `None` cancels a hardfork that is not active yet.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub forks: BTreeMap<String, Option<u64>>,
-    /// Blob limits by fork, keyed as in a genesis file's `blobSchedule`.
+    /// Blob limits by hardfork, keyed as in a genesis file's `blobSchedule`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub blob_schedule: BTreeMap<String, BlobLimits>,
-    /// The fork that the next block activates. Applying the change adds it and the missing earlier
-    /// ones to `forks`.
+    /// The hardfork that the next block activates. Applying the change adds it and the missing
+    /// earlier ones to `forks`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hardfork: Option<HardforkUpgrade>,
-    /// `true` keeps the base fee at zero for ever. `false` only confirms that London may introduce
-    /// one.
+    /// Whether gas is free. `true` keeps the base fee at zero permanently. `false` only confirms
+    /// that London may introduce one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub free_gas: Option<bool>,
     /// A change of the accounts that may send transactions. It applies immediately.
@@ -66,7 +66,7 @@ pub struct SettingsChange {
     pub deployers: Option<AllowlistChange>,
 }
 
-/// The blob limits of a fork, as in a genesis file's `blobSchedule` (EIP-7840).
+/// The blob limits of a hardfork, as in a genesis file's `blobSchedule` (EIP-7840).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct BlobLimits {
@@ -84,25 +84,25 @@ impl SettingsChange {
     }
 
     /// Merges this change over an earlier one. This change's values win.
-    pub(super) fn over(self, before: Self) -> Self {
-        let mut forks = before.forks;
-        let mut blob_schedule = before.blob_schedule;
+    pub(super) fn over(self, earlier: Self) -> Self {
+        let mut forks = earlier.forks;
+        let mut blob_schedule = earlier.blob_schedule;
         forks.extend(self.forks);
         blob_schedule.extend(self.blob_schedule);
         Self {
-            from_block: self.from_block.max(before.from_block),
-            gas_limit: self.gas_limit.or(before.gas_limit),
-            block_time_ms: self.block_time_ms.or(before.block_time_ms),
-            empty_block_time_ms: self.empty_block_time_ms.or(before.empty_block_time_ms),
-            min_priority_fee: self.min_priority_fee.or(before.min_priority_fee),
-            fee_recipient: self.fee_recipient.or(before.fee_recipient),
-            code_size_limit: self.code_size_limit.or(before.code_size_limit),
+            from_block: self.from_block.max(earlier.from_block),
+            gas_limit: self.gas_limit.or(earlier.gas_limit),
+            block_time_ms: self.block_time_ms.or(earlier.block_time_ms),
+            empty_block_time_ms: self.empty_block_time_ms.or(earlier.empty_block_time_ms),
+            min_priority_fee: self.min_priority_fee.or(earlier.min_priority_fee),
+            fee_recipient: self.fee_recipient.or(earlier.fee_recipient),
+            code_size_limit: self.code_size_limit.or(earlier.code_size_limit),
             install_contracts: self.install_contracts,
-            chain_id: self.chain_id.or(before.chain_id),
+            chain_id: self.chain_id.or(earlier.chain_id),
             forks,
             blob_schedule,
             hardfork: None,
-            free_gas: self.free_gas.or(before.free_gas),
+            free_gas: self.free_gas.or(earlier.free_gas),
             senders: None,
             deployers: None,
         }
@@ -155,15 +155,20 @@ impl SettingsChange {
             senders: _,
             deployers: _,
         } = self;
-        let range = |key, value: Option<u64>, (min, max), expected| match value {
+        let validate_range = |key, value: Option<u64>, (min, max), expected| match value {
             Some(got) if !(min..=max).contains(&got) => {
                 Err(SettingsError::Range { key, got, expected })
             }
             _ => Ok(()),
         };
-        let day = "0 to 86400000 ms";
-        range("gasLimit", *gas_limit, (21_000, i64::MAX as u64), "21000 to 9223372036854775807")?;
-        range(
+        let day_range_text = "0 to 86400000 ms";
+        validate_range(
+            "gasLimit",
+            *gas_limit,
+            (21_000, i64::MAX as u64),
+            "21000 to 9223372036854775807",
+        )?;
+        validate_range(
             "codeSizeLimit",
             *code_size_limit,
             (1024, u32::MAX.into()),
@@ -171,16 +176,21 @@ impl SettingsChange {
         )?;
         for blobs in blob_schedule.values() {
             let fraction = Some(blobs.base_fee_update_fraction);
-            range("max", Some(blobs.max), (1, limits::BLOCK_BLOB_COUNT_MAX), "1 to 4096 blobs")?;
-            range(
+            validate_range(
+                "max",
+                Some(blobs.max),
+                (1, limits::BLOCK_BLOB_COUNT_MAX),
+                "1 to 4096 blobs",
+            )?;
+            validate_range(
                 "target",
                 Some(blobs.target),
                 (1, blobs.max),
                 "1 blob or more, and no more than `max`",
             )?;
-            range("baseFeeUpdateFraction", fraction, (1, u64::MAX), "1 or more")?;
+            validate_range("baseFeeUpdateFraction", fraction, (1, u64::MAX), "1 or more")?;
         }
-        range("blockTimeMs", *block_time_ms, (0, DAY_MS), day)?;
-        range("emptyBlockTimeMs", *empty_block_time_ms, (0, DAY_MS), day)
+        validate_range("blockTimeMs", *block_time_ms, (0, DAY_MS), day_range_text)?;
+        validate_range("emptyBlockTimeMs", *empty_block_time_ms, (0, DAY_MS), day_range_text)
     }
 }

@@ -1,17 +1,17 @@
 //! Reads the engine sections and `transitions` of geth's, Besu's and GoQuorum's genesis files, in
 //! any letter case.
 
-use super::{SignerEngine, SignerRules, Signers, Transition, transitions::TRANSITIONS_KEY};
+use super::{
+    SignerEngine, SignerRules, Signers, Transition,
+    transitions::{TRANSITIONS_KEY, is_timestamp},
+};
 use crate::genesis::values::{field, is_true, member, number, wide_number};
 use alloy_genesis::ChainConfig;
 use alloy_primitives::Address;
 use serde_json::Value;
 
-/// The keys of `config` that make a signers' chain.
-pub(crate) const ENGINE_KEYS: [&str; 5] = ["clique", "istanbul", "ibft", "ibft2", "qbft"];
-
-/// The BFT engines by genesis key. If a file has several, the earliest in this list made the first
-/// blocks.
+/// The BFT engines by genesis key. If a file has several, the earliest in this list produced the
+/// first blocks.
 const BFT_ENGINES: [(&str, SignerEngine); 4] = [
     ("istanbul", SignerEngine::Ibft1),
     ("ibft", SignerEngine::Ibft1),
@@ -19,31 +19,31 @@ const BFT_ENGINES: [(&str, SignerEngine); 4] = [
     ("qbft", SignerEngine::Qbft),
 ];
 
-/// The longest time between blocks that a cluster accepts: one day.
+/// The maximum block time that a cluster accepts: one day.
 const BLOCK_TIME_MS_MAX: u64 = 86_400_000;
-/// The time between BFT blocks if a genesis names none, in Besu and in GoQuorum.
+/// The BFT block time of Besu and GoQuorum if the genesis sets none.
 const BFT_BLOCK_TIME_MS: u64 = 1000;
 
-/// An object of the genesis that changes the rules from a block on.
+/// An engine section or transition of the genesis that changes the PoA rules from a block on.
 struct Change<'a> {
     first_block: u64,
     is_timed: bool,
-    /// The key of `config` that holds it.
+    /// The key of `config` that holds the change.
     key: &'static str,
-    /// The engine that begins with it, and that starts from its default rules.
+    /// The engine that this change switches to, if any. It starts from its default rules.
     engine: Option<SignerEngine>,
     values: &'a Value,
 }
 
 impl Signers {
-    /// Reads the rules of a chain config. Returns `None` if it names no engine of signers. A value
-    /// that cannot be obeyed is left out and recorded, because a data directory of an earlier
+    /// Reads the PoA schedule of a chain config. Returns `None` if it names no PoA engine. A value
+    /// that cannot be honoured is skipped and recorded, because a data directory of an earlier
     /// release may have one.
     pub(crate) fn read(config: &ChainConfig) -> Option<Self> {
         Self::read_with(config, &[])
     }
 
-    /// Reads the rules of a chain config together with transitions that were added later.
+    /// Reads the PoA schedule of a chain config, together with transitions that were added later.
     pub(crate) fn read_with(config: &ChainConfig, added: &[Transition]) -> Option<Self> {
         let transitions = [&Transition::all(config), added].concat();
         let clique = config.clique.map(|clique| SignerRules {
@@ -58,30 +58,34 @@ impl Signers {
         let is_quorum = field(config, "isQuorum").is_some_and(is_true)
             || field(config, "istanbul").is_some()
             || transitions.iter().any(|transition| transition.engine.is_empty());
-        let mut signers = Self { stages: Vec::from_iter(clique), is_quorum, refused: Vec::new() };
-        let last_start = changes.last().map_or(0, |change| change.first_block);
-        changes.extend(signers.transitions(config, &transitions, last_start));
+        let mut schedule = Self { stages: Vec::from_iter(clique), is_quorum, refused: Vec::new() };
+        let last_engine_start = changes.last().map_or(0, |change| change.first_block);
+        changes.extend(schedule.transitions(config, &transitions, last_engine_start));
         changes.sort_by_key(|change| change.first_block);
-        for Change { first_block, is_timed, key, engine, values } in changes {
-            let before =
-                signers.stages.last().map(|rules| SignerRules { first_block, is_timed, ..*rules });
+        for Change { first_block, is_timed: starts_at_timestamp, key, engine, values } in changes {
+            let before = schedule.stages.last().map(|rules| SignerRules {
+                first_block,
+                is_timed: starts_at_timestamp,
+                ..*rules
+            });
             let mut rules =
                 engine.map(|engine| SignerRules::new(first_block, engine)).or(before)?;
             rules.read_block_times(values);
             if let Err(reason) = rules.read_ledger_rules(values) {
-                signers.refused.push((key.to_owned(), reason));
+                schedule.refused.push((key.to_owned(), reason));
             }
-            signers.stages.push(rules);
+            schedule.stages.push(rules);
         }
-        Some(signers)
+        Some(schedule)
     }
 
-    /// Returns the changes that transitions make. The last engine begins at `last_start`.
+    /// Returns the rule changes that transitions make. The last engine starts at block
+    /// `last_engine_start`.
     fn transitions<'a>(
         &mut self,
         config: &ChainConfig,
         transitions: &'a [Transition],
-        last_start: u64,
+        last_engine_start: u64,
     ) -> Vec<Change<'a>> {
         let key = TRANSITIONS_KEY;
         let mut changes = Vec::new();
@@ -92,24 +96,24 @@ impl Signers {
             };
             let first_block = match engine.as_str() {
                 "" => block,
-                "qbft" => block.max(last_start),
-                _ if last_start > 0 && block >= last_start => continue,
+                "qbft" => block.max(last_engine_start),
+                _ if last_engine_start > 0 && block >= last_engine_start => continue,
                 _ => block,
             };
-            let is_timed = is_timestamp(config, engine, first_block);
-            changes.push(Change { first_block, is_timed, key, engine: None, values });
+            let starts_at_timestamp = is_timestamp(config, engine, first_block);
+            changes.push(Change {
+                first_block,
+                is_timed: starts_at_timestamp,
+                key,
+                engine: None,
+                values,
+            });
         }
         changes
     }
 }
 
-/// Returns whether the `block` of a transition is a timestamp. In Besu it has the unit of the last
-/// fork at or below its value. GoQuorum's transitions have no `engine_key`.
-pub(super) fn is_timestamp(config: &ChainConfig, engine_key: &str, block: u64) -> bool {
-    !engine_key.is_empty() && config.shanghai_time.is_some_and(|time| time <= block)
-}
-
-/// Returns the beginnings of the BFT engines. QBFT may follow an earlier engine.
+/// Returns the rule changes that start each BFT engine. QBFT may follow an earlier engine.
 fn engine_changes(config: &ChainConfig) -> Vec<Change<'_>> {
     let section = |(key, engine)| {
         Some(Change {
@@ -138,15 +142,17 @@ fn engine_changes(config: &ChainConfig) -> Vec<Change<'_>> {
 
 /// Returns the first block of QBFT, in Besu's notation or in either of GoQuorum's.
 fn qbft_start(config: &ChainConfig) -> Option<u64> {
-    let of = |section, key| number(member(field(config, section)?, key)?);
+    let section_number = |section, key| number(member(field(config, section)?, key)?);
     let is_qbft = |transition: &&Value| {
         let algorithm = member(transition, "algorithm").and_then(Value::as_str);
         algorithm.is_some_and(|name| name.eq_ignore_ascii_case("qbft"))
     };
-    of("qbft", "startBlock").or_else(|| of("istanbul", "testQBFTBlock")).or_else(|| {
-        let transition = field(config, "transitions")?.as_array()?.iter().find(is_qbft)?;
-        number(member(transition, "block")?)
-    })
+    section_number("qbft", "startBlock")
+        .or_else(|| section_number("istanbul", "testQBFTBlock"))
+        .or_else(|| {
+            let transition = field(config, "transitions")?.as_array()?.iter().find(is_qbft)?;
+            number(member(transition, "block")?)
+        })
 }
 
 /// Returns the milliseconds between blocks and between empty blocks that a `clique` section names.
@@ -192,8 +198,8 @@ impl SignerRules {
             .or(self.empty_block_time_ms);
     }
 
-    /// Reads the values that change balances or validity. Returns the reason if one cannot be
-    /// obeyed.
+    /// Reads the values that affect balances or block validity. Returns the reason if one cannot be
+    /// honoured.
     fn read_ledger_rules(&mut self, values: &Value) -> Result<(), &'static str> {
         if self.engine == SignerEngine::Clique {
             return Ok(());

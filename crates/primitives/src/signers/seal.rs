@@ -1,19 +1,20 @@
-//! The extra data of foreign headers: its layout, the proposer that it names, and the part that the
-//! block hash covers.
+//! The extra data of proof-of-authority (PoA) headers: its layout, the proposer that it identifies,
+//! and the part that the block hash covers.
 
 use super::SignerEngine;
 use alloy_consensus::{Header, crypto::secp256k1::recover_signer_unchecked};
 use alloy_primitives::{Address, B256, Signature, keccak256};
 use alloy_rlp::{EMPTY_LIST_CODE, EMPTY_STRING_CODE, PayloadView};
 
-/// Bytes at the start of the extra data that a signer may choose freely.
+/// The length of the vanity: the bytes at the start of the extra data that a signer may choose
+/// freely.
 const VANITY_LEN: usize = 32;
 const SIGNATURE_LEN: usize = 65;
 const EMPTY_LIST: &[u8] = &[EMPTY_LIST_CODE];
 /// The RLP of the number zero, and of an empty string.
 const ZERO: &[u8] = &[EMPTY_STRING_CODE];
 
-/// Extra data that its engine cannot have written.
+/// An error for header extra data that is invalid for its proof-of-authority engine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SealError {
     /// The extra data does not have the engine's layout.
@@ -25,7 +26,7 @@ pub enum SealError {
 }
 
 impl SignerEngine {
-    /// Returns the hash of a foreign block. BFT engines leave out the fields in which validators'
+    /// Returns the hash of a PoA block. BFT engines leave out the fields in which validators'
     /// copies of a block differ.
     pub(crate) fn block_hash(self, header: &Header) -> Result<B256, SealError> {
         let hashed = match self {
@@ -46,8 +47,8 @@ impl SignerEngine {
         Ok(hash_with(header, hashed))
     }
 
-    /// Returns the account that proposed a foreign block, without checking that it was an
-    /// authorised signer.
+    /// Returns the account that proposed a PoA block, without checking that it was an authorised
+    /// signer.
     pub(crate) fn proposer(self, header: &Header) -> Result<Address, SealError> {
         match self {
             Self::Clique => {
@@ -81,7 +82,7 @@ impl SignerEngine {
         Ok((vanity, self.items(rlp)?))
     }
 
-    /// Returns the encoded items of an RLP list that has exactly `N`.
+    /// Returns the encoded items of an RLP list, which must have exactly `N` items.
     fn items<const N: usize>(self, mut rlp: &[u8]) -> Result<[&[u8]; N], SealError> {
         let items = match alloy_rlp::Header::decode_raw(&mut rlp) {
             Ok(PayloadView::List(items)) if rlp.is_empty() => items.try_into().ok(),
@@ -91,7 +92,7 @@ impl SignerEngine {
     }
 }
 
-/// Encodes a list of items that are encoded already.
+/// Wraps items that are already RLP-encoded in an RLP list.
 fn list(items: &[&[u8]]) -> Vec<u8> {
     let payload = items.concat();
     let mut rlp = Vec::new();
@@ -100,7 +101,7 @@ fn list(items: &[&[u8]]) -> Vec<u8> {
     rlp
 }
 
-/// Returns the hash that a header has with other extra data.
+/// Returns the hash of a header with its extra data replaced.
 fn hash_with(header: &Header, extra_data: Vec<u8>) -> B256 {
     Header { extra_data: extra_data.into(), ..header.clone() }.hash_slow()
 }

@@ -1,7 +1,7 @@
-//! The entries of a genesis file's `transitions`, to which the operators of Besu and GoQuorum add
-//! while their chain runs.
+//! The entries of a genesis file's `transitions`, which operators of Besu and GoQuorum extend while
+//! their chain runs.
 
-use super::{Deviation, ENGINE_KEYS, config::is_timestamp};
+use super::{Deviation, ENGINE_KEYS};
 use crate::{
     ChainSpec, ClusterGenesis,
     genesis::values::{field, member, number},
@@ -16,23 +16,24 @@ pub(super) const TRANSITIONS_KEY: &str = "transitions";
 /// The lowest `block` that is plausible as a timestamp: a date in 2001.
 const TIMESTAMP_MIN: u64 = 1_000_000_000;
 
-/// An entry of `transitions`.
+/// A scheduled change of proof-of-authority rules: one entry of `transitions` in a Besu or GoQuorum
+/// genesis file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Transition {
     /// The key of the engine under which Besu lists the entry; empty in GoQuorum's single list.
     pub engine: String,
-    /// The entry as the file has it.
+    /// The transition's JSON object, as the genesis file has it.
     pub values: Value,
 }
 
 impl Transition {
-    /// Returns the entries of a config.
+    /// Returns all transitions of a chain config.
     pub(super) fn all(config: &ChainConfig) -> Vec<Self> {
         let Some(transitions) = field(config, TRANSITIONS_KEY) else { return Vec::new() };
-        let is_named = |key: &&str| field(config, key).is_some() || *key == "clique";
-        let of_engines = ENGINE_KEYS.into_iter().filter(is_named);
-        let lists = of_engines.filter_map(|key| Some((key, member(transitions, key)?)));
+        let is_configured = |key: &&str| field(config, key).is_some() || *key == "clique";
+        let engine_keys = ENGINE_KEYS.into_iter().filter(is_configured);
+        let lists = engine_keys.filter_map(|key| Some((key, member(transitions, key)?)));
         let entries = lists.chain([("", transitions)]).flat_map(|(engine, list)| {
             let entry =
                 move |values: &Value| Self { engine: engine.to_owned(), values: values.clone() };
@@ -50,17 +51,23 @@ impl Transition {
     /// even from Shanghai on, unless a stored block was executed with
     /// [`Deviation::TimedTransitions`].
     pub fn is_after(&self, spec: &ChainSpec, head: &Header) -> bool {
-        let is_timed_chain = spec
+        let has_timed_transitions = spec
             .foreign()
             .variants
             .values()
             .any(|variant| variant.contains(&Deviation::TimedTransitions));
         self.block().is_some_and(|block| {
-            let is_timed = (is_timed_chain || block >= TIMESTAMP_MIN)
+            let is_timed = (has_timed_transitions || block >= TIMESTAMP_MIN)
                 && is_timestamp(spec.config(), &self.engine, block);
             block > head.number && (block > head.timestamp || !is_timed)
         })
     }
+}
+
+/// Returns whether the `block` of a transition is a timestamp. In Besu it has the unit of the last
+/// hardfork at or below its value. GoQuorum's transitions have no `engine_key`.
+pub(super) fn is_timestamp(config: &ChainConfig, engine_key: &str, block: u64) -> bool {
+    !engine_key.is_empty() && config.shanghai_time.is_some_and(|time| time <= block)
 }
 
 impl ClusterGenesis {
@@ -74,11 +81,11 @@ impl ClusterGenesis {
                 .retain(|key, _| key != "blockraft" && !key.eq_ignore_ascii_case(TRANSITIONS_KEY));
             (config, genesis.hash())
         };
-        let [own, mut added] = [self, newer].map(|it| Transition::all(&it.genesis.config));
+        let [existing, mut added] = [self, newer].map(|it| Transition::all(&it.genesis.config));
         let is_extension = self.has_signers_rules
             && other_rules(self) == other_rules(newer)
-            && own.iter().all(|transition| added.contains(transition));
-        added.retain(|transition| !own.contains(transition));
+            && existing.iter().all(|transition| added.contains(transition));
+        added.retain(|transition| !existing.contains(transition));
         // The stored genesis alone decides a block's engine, and so its hash.
         let keeps_engine = added.iter().all(|it| member(&it.values, "algorithm").is_none());
         (is_extension && keeps_engine && !added.is_empty()).then_some(added)

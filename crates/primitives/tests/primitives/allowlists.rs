@@ -32,7 +32,7 @@ fn apply(settings: &Settings, content: SettingsContent) -> Settings {
 #[test]
 fn genesis_allowlist_keys_are_applied_or_reported() {
     let refused = vec![KeyEffect::Refused];
-    for (keys, deployers, effects) in [
+    for (keys, deployers, severities) in [
         (json!({ "blockraft": { "Deployers": [A, A] } }), Some(list(&[A])), vec![]),
         (json!({ "blockraft": { "deployers": [] } }), Some(list(&[])), vec![]),
         (
@@ -46,8 +46,8 @@ fn genesis_allowlist_keys_are_applied_or_reported() {
         (json!({ "contractDeployerAllowListConfig": {} }), None, refused),
     ] {
         let read = genesis(keys.clone()).unwrap();
-        let found: Vec<_> = read.review(0).iter().map(|finding| finding.effect).collect();
-        assert_eq!((&read.options.deployers, found), (&deployers, effects), "{keys}");
+        let found: Vec<_> = read.review(0).iter().map(|diagnostic| diagnostic.effect).collect();
+        assert_eq!((&read.options.deployers, found), (&deployers, severities), "{keys}");
         let mut stored = Vec::new();
         read.write_json(&mut stored).unwrap();
         let stored = ClusterGenesis::from_stored_json(stored.as_slice()).unwrap();
@@ -60,13 +60,13 @@ fn genesis_allowlist_keys_are_applied_or_reported() {
 #[test]
 fn allowlists_are_replicated_as_deltas_and_stored_once() {
     let genesis = genesis(json!({ "blockraft": { "senders": [A, B] } })).unwrap();
-    let own = Settings::new(&genesis, SettingsRecord::default()).unwrap();
-    assert!(own.record().allowlists.is_open());
-    // The config is serialized to look forks up, and `debug_chainConfig` serves it.
-    assert_eq!(json!(own.spec().config())["blockraft"], json!({}));
-    assert_eq!(own.effective_allowlists().senders, Some(list(&[A, B])));
+    let local = Settings::new(&genesis, SettingsRecord::default()).unwrap();
+    assert!(local.record().allowlists.is_open());
+    // The config is serialized to look hardforks up, and `debug_chainConfig` serves it.
+    assert_eq!(json!(local.spec().config())["blockraft"], json!({}));
+    assert_eq!(local.effective_allowlists().senders, Some(list(&[A, B])));
 
-    let agreed = apply(&own, SettingsContent::Genesis(genesis.agreed_options()));
+    let agreed = apply(&local, SettingsContent::Genesis(genesis.agreed_options()));
     let senders = Some(AllowlistChange::Replace(list(&[B, C])));
     let request = SettingsChange { senders, ..Default::default() };
     let change = agreed.prepare(&request, &Header::default()).unwrap();

@@ -208,9 +208,9 @@ fn genesis_differences_are_reported_per_key() {
     };
     let first = genesis(json!({ "chainId": 1, "blockraft": { "gasLimit": 5 } }), 5);
     let second = genesis(json!({ "chainId": 2, "homesteadBlock": 3 }), 5);
-    let told: Vec<_> = first.differences(&second).iter().map(ToString::to_string).collect();
+    let descriptions: Vec<_> = first.differences(&second).iter().map(ToString::to_string).collect();
     assert_eq!(
-        told,
+        descriptions,
         [
             "config.chainId: 1, not 2",
             "config.homesteadBlock: nothing, not 3",
@@ -231,6 +231,9 @@ fn differing_genesis_accounts_are_reported() {
     };
     let first = genesis(1);
     let second = genesis(2);
-    let named: Vec<_> = first.account_differences(&second).map(|d| d.to_string()).collect();
-    assert_eq!(named, [format!(r#"alloc.{other}: {{"balance":"0x1"}}, not {{"balance":"0x2"}}"#)]);
+    let descriptions: Vec<_> = first.account_differences(&second).map(|d| d.to_string()).collect();
+    assert_eq!(
+        descriptions,
+        [format!(r#"alloc.{other}: {{"balance":"0x1"}}, not {{"balance":"0x2"}}"#)]
+    );
 }

@@ -1,4 +1,4 @@
-//! Checks the table of hard forks against alloy, genesis files and earlier releases.
+//! Checks the table of hardforks against alloy, genesis files and earlier releases.
 
 use alloy_consensus::Header;
 use alloy_genesis::ChainConfig;
@@ -10,11 +10,11 @@ use serde_json::json;
 
 #[test]
 fn table_lists_the_hardforks_of_alloy_in_order() {
-    let ours: Vec<_> = Hardfork::all().map(EthereumHardfork::from).collect();
-    assert_eq!(ours, EthereumHardfork::VARIANTS[..ours.len()]);
-    for (index, theirs) in EthereumHardfork::VARIANTS.iter().enumerate() {
+    let supported: Vec<_> = Hardfork::all().map(EthereumHardfork::from).collect();
+    assert_eq!(supported, EthereumHardfork::VARIANTS[..supported.len()]);
+    for (index, alloy_hardfork) in EthereumHardfork::VARIANTS.iter().enumerate() {
         let expected = Hardfork::ALL.get(index).copied().unwrap_or(Hardfork::NEWEST);
-        assert_eq!(Hardfork::at_or_before(*theirs), expected);
+        assert_eq!(Hardfork::at_or_before(*alloy_hardfork), expected);
     }
 }
 
@@ -28,14 +28,14 @@ fn constants_match_the_mainnet_schedule_and_the_built_in_genesis() {
 
 #[test]
 fn every_name_and_alias_selects_its_hardfork() {
-    for fork in Hardfork::all() {
-        assert_eq!(fork.name(), fork.to_string().to_lowercase());
-        for name in fork.aliases().iter().chain([&fork.name()]) {
-            assert_eq!(Hardfork::from_name(&name.to_uppercase()), Some(fork));
+    for hardfork in Hardfork::all() {
+        assert_eq!(hardfork.name(), hardfork.to_string().to_lowercase());
+        for name in hardfork.aliases().iter().chain([&hardfork.name()]) {
+            assert_eq!(Hardfork::from_name(&name.to_uppercase()), Some(hardfork));
         }
-        let spec = ChainSpec::new(&network(fork.name(), 1).unwrap()).unwrap();
-        assert_eq!(spec.fork_of(&Header::default()), fork);
-        assert_eq!(spec.ethereum_fork_activation(fork.into()), spec.activation(fork));
+        let spec = ChainSpec::new(&network(hardfork.name(), 1).unwrap()).unwrap();
+        assert_eq!(spec.fork_of(&Header::default()), hardfork);
+        assert_eq!(spec.ethereum_fork_activation(hardfork.into()), spec.activation(hardfork));
     }
     assert_eq!(Hardfork::from_name("Spurious-Dragon"), Some(Hardfork::SpuriousDragon));
     assert_eq!(Hardfork::from_name("bogota"), None);
@@ -43,15 +43,15 @@ fn every_name_and_alias_selects_its_hardfork() {
 
 #[test]
 fn every_key_names_the_field_that_it_sets() {
-    for fork in Hardfork::all() {
+    for hardfork in Hardfork::all() {
         let mut config = ChainConfig::default();
-        fork.set_start(&mut config, Some(7));
+        hardfork.set_start(&mut config, Some(7));
         let mut expected = json!(ChainConfig::default());
-        for key in fork.keys() {
-            assert_eq!(key.name.ends_with("Time"), fork.begins_at_time());
+        for key in hardfork.keys() {
+            assert_eq!(key.name.ends_with("Time"), hardfork.begins_at_time());
             expected[key.name] = json!(7);
         }
-        assert_eq!(json!(config), expected, "{fork}");
+        assert_eq!(json!(config), expected, "{hardfork}");
     }
 }
 

@@ -12,12 +12,12 @@ use std::sync::Arc;
 
 const COUNT: u64 = 1_000;
 
-fn word(of: &str, index: u64) -> B256 {
-    keccak256([of.as_bytes(), &index.to_be_bytes()].concat())
+fn word(label: &str, index: u64) -> B256 {
+    keccak256([label.as_bytes(), &index.to_be_bytes()].concat())
 }
 
-fn address(of: &str, index: u64) -> Address {
-    Address::from_word(word(of, index))
+fn address(label: &str, index: u64) -> Address {
+    Address::from_word(word(label, index))
 }
 
 /// Returns a transaction with realistic field lengths, as wallets sign them.
@@ -133,8 +133,8 @@ fn token_transfers(senders: u64) -> Workload {
         let from = address("sender", i % senders);
         let to = address("receiver", i);
         let input = [&word("selector", 0)[..4], &to.into_word()[..], &small(1_000)].concat();
-        let slots = [("from", i % senders), ("to", i)].map(|(of, holder)| SlotChange {
-            slot: word(of, holder).into(),
+        let slots = [("from", i % senders), ("to", i)].map(|(label, holder)| SlotChange {
+            slot: word(label, holder).into(),
             value: U256::from(1_000_000_000_000_000_000u128),
         });
         let topics = vec![word("Transfer", 0), from.into_word(), to.into_word()];
@@ -164,8 +164,8 @@ fn swaps(senders: u64) -> Workload {
             let pair = [from.into_word(), pool.into_word()];
             let topics = vec![word("Transfer", 0), pair[n], pair[1 - n]];
             logs.push(log(token, topics, small(amount)));
-            let slots = ["from", "to"].map(|of| SlotChange {
-                slot: word(of, 2 * i + n as u64).into(),
+            let slots = ["from", "to"].map(|label| SlotChange {
+                slot: word(label, 2 * i + n as u64).into(),
                 value: U256::from(amount),
             });
             changed.push(set(token, 1, 0, true, slots.to_vec()));

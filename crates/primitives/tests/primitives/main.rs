@@ -1,4 +1,4 @@
-//! Genesis files, settings and the bytes of log entries.
+//! Tests of genesis files, settings and the encoding of log entries.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking, in its helpers too")]
 

@@ -1,5 +1,5 @@
-//! Two implementations of secp256k1 recover the same senders: the C library that the binary uses,
-//! and k256 in pure Rust, which stays as the oracle (docs/decisions/0002).
+//! Tests that two implementations of secp256k1 recover the same senders: the C library that the
+//! binary uses, and k256 in pure Rust, which serves as the oracle (docs/decisions/0002).
 
 use alloy_consensus::{SignableTransaction, TxLegacy};
 use alloy_primitives::{Address, B256, Signature, U256, keccak256};

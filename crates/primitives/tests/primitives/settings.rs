@@ -13,7 +13,7 @@ const TIME: u64 = 1_700_000_000;
 
 fn settings() -> Settings {
     let text = include_str!("../../../../genesis/devnet-3.json");
-    // Osaka is still to come.
+    // Leave Osaka unscheduled.
     let text = text.replace("\"osakaTime\": 0,", "");
     Settings::new(&ClusterGenesis::from_json(&text).unwrap(), SettingsRecord::default()).unwrap()
 }
@@ -40,8 +40,8 @@ fn change(settings: &Settings, change: SettingsChange) -> Result<Settings, Strin
 #[test]
 fn settings_apply_from_their_activation_block() {
     let before = settings();
-    let own = before.at(HEAD + 1);
-    assert_eq!((own.gas_limit, own.block_time_ms), (Some(100_000_000), 250));
+    let local = before.at(HEAD + 1);
+    assert_eq!((local.gas_limit, local.block_time_ms), (Some(100_000_000), 250));
     let after = change(&before, gas(Some(200), 60_000_000)).unwrap();
     let after = change(&after, SettingsChange { block_time_ms: Some(0), ..gas(None, 50_000_000) });
     let after = after.unwrap();
@@ -49,7 +49,7 @@ fn settings_apply_from_their_activation_block() {
     assert_eq!(limits, [100_000_000, 50_000_000, 50_000_000, 60_000_000]);
     assert_eq!(
         after.at(200),
-        ClusterOptions { gas_limit: Some(60_000_000), block_time_ms: 0, ..own }
+        ClusterOptions { gas_limit: Some(60_000_000), block_time_ms: 0, ..local }
     );
     assert_eq!((after.hold_for(19), after.hold_for(20)), (false, true));
 }
@@ -57,15 +57,15 @@ fn settings_apply_from_their_activation_block() {
 #[test]
 fn replicated_genesis_settings_override_the_local_genesis() {
     let before = settings();
-    let theirs = ClusterOptions {
+    let replicated = ClusterOptions {
         gas_limit: Some(30_000_000),
         fee_recipient: Address::repeat_byte(1),
         shards: 16,
         ..ClusterOptions::default()
     };
-    let entry = SettingsEntry { after: 0, content: SettingsContent::Genesis(theirs.clone()) };
+    let entry = SettingsEntry { after: 0, content: SettingsContent::Genesis(replicated.clone()) };
     let after = before.apply(&entry, 3, &head()).unwrap();
-    assert_eq!(after.at(HEAD + 1), ClusterOptions { shards: 4, ..theirs });
+    assert_eq!(after.at(HEAD + 1), ClusterOptions { shards: 4, ..replicated });
     assert_eq!(after.set_at(HEAD + 1), SettingsChange::default());
 }
 
@@ -94,8 +94,8 @@ fn blob_parameters_can_change_only_with_a_future_hardfork() {
         [(fork.to_owned(), limits)].into()
     };
     let osaka = change(&settings(), fork("osakaTime", Some(TIME + 10))).unwrap();
-    let alone = change(&osaka, fork("bpo1Time", Some(TIME + 60))).unwrap_err();
-    assert_eq!(alone, "fork `bpo1` requires an entry in the blob schedule");
+    let without_blob_limits = change(&osaka, fork("bpo1Time", Some(TIME + 60))).unwrap_err();
+    assert_eq!(without_blob_limits, "fork `bpo1` requires an entry in the blob schedule");
     let both =
         SettingsChange { blob_schedule: blobs("bpo1", 10), ..fork("bpo1Time", Some(TIME + 60)) };
     let after = change(&osaka, both).unwrap();
@@ -122,17 +122,17 @@ fn invalid_or_retroactive_settings_changes_are_rejected() {
     let late = Header { timestamp: TIME + 61, ..head() };
     let scheduled = change(&settings, fork("osakaTime", Some(TIME + 60))).unwrap();
     let moved = scheduled.check(&fork("osakaTime", Some(TIME + 90)), &late).unwrap_err();
-    let begun = |at, head| {
+    let already_active = |at, head| {
         format!(
             "`osakaTime` cannot be changed: {at} is not after the last block, which is at {head}; an active fork cannot be rescheduled, and a new fork must activate in the future"
         )
     };
-    assert_eq!(moved.to_string(), begun(TIME + 60, TIME + 61));
+    assert_eq!(moved.to_string(), already_active(TIME + 60, TIME + 61));
     for (wrong, reason) in [
         (SettingsChange::default(), "nothing to set: specify at least one setting to change".to_owned()),
         (gas(Some(HEAD), 50_000_000), "cannot schedule the change: block 100 has already been built, and the next block is 101".to_owned()),
         (gas(None, 5), "`gasLimit` must be 21000 to 9223372036854775807, got 5".to_owned()),
-        (fork("osakaTime", Some(TIME)), begun(TIME, TIME)),
+        (fork("osakaTime", Some(TIME)), already_active(TIME, TIME)),
     ] {
         assert_eq!(change(&settings, wrong).unwrap_err(), reason);
     }

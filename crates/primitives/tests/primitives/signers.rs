@@ -1,5 +1,5 @@
-//! Genesis files of signers' chains: their forks, their block times, and the rules of their own
-//! blocks.
+//! Tests of the genesis files of proof-of-authority chains: their hardforks, their block times, and
+//! the rules of the blocks that the cluster builds.
 
 use alloy_consensus::Header;
 use alloy_primitives::U256;
@@ -39,14 +39,14 @@ fn omitted_hardforks_activate_with_the_next_configured_one() {
         ),
     ] {
         let genesis = read(config.clone());
-        let forks = genesis.spec.config();
-        let petersburg = forks.petersburg_block.or(forks.constantinople_block);
+        let hardforks = genesis.spec.config();
+        let petersburg = hardforks.petersburg_block.or(hardforks.constantinople_block);
         let got = [
-            forks.byzantium_block,
+            hardforks.byzantium_block,
             petersburg,
-            forks.istanbul_block,
-            forks.berlin_block,
-            forks.london_block,
+            hardforks.istanbul_block,
+            hardforks.berlin_block,
+            hardforks.london_block,
         ];
         assert_eq!(json!(got), expected, "{config}");
         assert!(genesis.notes.last().unwrap().contains("homesteadBlock"), "{config}");
@@ -80,8 +80,8 @@ fn poa_block_period_is_the_default_block_time() {
 #[test]
 fn consensus_critical_genesis_keys_are_applied_or_rejected() {
     let sizes = |block: u64| json!([{ "block": block, "contractSizeLimit": 64 }]);
-    let obeyed = read(json!({ "qbft": {}, "transitions": sizes(0) }));
-    assert_eq!((obeyed.spec.code_size_limit(1), obeyed.review(0)), (Some(65_536), vec![]));
+    let supported = read(json!({ "qbft": {}, "transitions": sizes(0) }));
+    assert_eq!((supported.spec.code_size_limit(1), supported.review(0)), (Some(65_536), vec![]));
     for (key, value) in [
         ("transitions", sizes(5)),
         ("transitions", json!([{ "block": 5, "beneficiaryMode": "list" }])),
@@ -92,10 +92,10 @@ fn consensus_critical_genesis_keys_are_applied_or_rejected() {
     ] {
         let mut config = json!({ "qbft": {} });
         config[key] = value;
-        let findings = read(config.clone()).review(0);
-        let findings: Vec<_> =
-            findings.iter().map(|finding| (&*finding.key, finding.effect)).collect();
-        assert_eq!(findings, [(key, KeyEffect::Refused)], "{config}");
+        let diagnostics = read(config.clone()).review(0);
+        let diagnostics: Vec<_> =
+            diagnostics.iter().map(|diagnostic| (&*diagnostic.key, diagnostic.effect)).collect();
+        assert_eq!(diagnostics, [(key, KeyEffect::Refused)], "{config}");
     }
 }
 
@@ -107,21 +107,21 @@ fn block_building_rules_come_from_replicated_state_not_local_config() {
         forks: [("shanghaiTime".to_owned(), Some(9))].into(),
         ..Default::default()
     };
-    for founder in &directories {
-        let agreed = founder.agreed_options();
+    for first_leader in &directories {
+        let agreed = first_leader.agreed_options();
         for member in &directories {
             let record = SettingsRecord { genesis: Some(agreed.clone()), ..Default::default() };
             let settings = Settings::new(member, record).unwrap();
             let spec = settings.spec();
-            assert_eq!(spec.is_merged_after(&member.header), founder.has_signers_rules);
+            assert_eq!(spec.is_merged_after(&member.header), first_leader.has_signers_rules);
             assert_eq!(
                 settings.check(&shanghai, &member.header).is_ok(),
-                founder.has_signers_rules
+                first_leader.has_signers_rules
             );
-            let own = |difficulty| Header { number: 1, difficulty, ..Header::default() };
+            let cluster_block = |difficulty| Header { number: 1, difficulty, ..Header::default() };
             let rules = |header| (spec.is_merged_after(&header), spec.fixed_reward(&header));
             assert_eq!(
-                [U256::ZERO, U256::ONE].map(own).map(rules),
+                [U256::ZERO, U256::ONE].map(cluster_block).map(rules),
                 [(true, Some(0)), (false, None)]
             );
         }

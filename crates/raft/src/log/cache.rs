@@ -12,11 +12,11 @@ use std::{collections::VecDeque, ops::Range};
 /// durable) and the readers.
 #[derive(Debug, Default)]
 pub(crate) struct LogCache {
-    /// Contiguous up to `last`.
+    /// The cached entries, contiguous and ending at `last`.
     entries: VecDeque<Entry>,
     /// Total size of `entries`, in bytes.
     bytes: usize,
-    /// Entries below this index are on disk as they are here.
+    /// The index of the first entry that is not durable. All earlier entries are on disk.
     durable_next: u64,
     /// Index of the first entry of the log, or of the next one when it is empty.
     first: u64,
@@ -33,7 +33,7 @@ pub(crate) struct LogCache {
 }
 
 impl LogCache {
-    /// The state of a log that was just opened: nothing in memory.
+    /// Creates the cache of a log that was just opened. It holds no entries yet.
     pub(super) fn opened(
         first: Option<u64>,
         last: Option<LogId>,
@@ -71,12 +71,12 @@ impl LogCache {
         start.copied().filter(|_| (self.first..next_index(&self.last)).contains(&index))
     }
 
-    /// Index of the first entry in memory: everything from here on is.
+    /// Returns the index of the first cached entry. All later entries are cached too.
     fn first_cached(&self) -> u64 {
         self.entries.front().map_or_else(|| next_index(&self.last), |entry| entry.log_id.index)
     }
 
-    /// Adds the entry after the last one.
+    /// Appends an entry, which must directly follow the last one.
     pub(super) fn push(&mut self, entry: Entry) {
         let expected = next_index(&self.last);
         assert!(
@@ -84,7 +84,7 @@ impl LogCache {
             "entry {} appended to a log that ends before {expected}",
             entry.log_id.index
         );
-        // An empty log that was never purged begins anywhere.
+        // An empty log that was never purged may start at any index.
         if self.last.is_none() {
             self.first = entry.log_id.index;
         }
@@ -103,7 +103,7 @@ impl LogCache {
         self.durable_next
     }
 
-    /// Entries below `next` are on disk.
+    /// Records that all entries below `next` are on disk, so that they may be evicted.
     pub(super) fn set_durable(&mut self, next: u64) {
         self.durable_next = self.durable_next.max(next);
         self.evict();
@@ -124,7 +124,7 @@ impl LogCache {
         }
     }
 
-    /// Drops everything after `last`.
+    /// Drops all entries after `last`.
     pub(super) fn truncate_after(&mut self, last: Option<LogId>) {
         let next = next_index(&last);
         while self.entries.back().is_some_and(|entry| entry.log_id.index >= next) {
@@ -148,8 +148,9 @@ impl LogCache {
         }
         self.purged = Some(upto);
         self.first = upto.index + 1;
-        let begun = self.term_starts.partition_point(|start| start.index <= self.first);
-        self.term_starts.drain(..begun.saturating_sub(1));
+        let started_term_count =
+            self.term_starts.partition_point(|start| start.index <= self.first);
+        self.term_starts.drain(..started_term_count.saturating_sub(1));
         if next_index(&self.last) <= upto.index {
             self.last = Some(upto);
             self.durable_next = upto.index + 1;
@@ -180,10 +181,11 @@ impl LogCache {
     }
 }
 
-/// The two parts of a read.
+/// The result of a cache lookup: the index range to read from disk, and the cached entries after
+/// it.
 #[derive(Debug, PartialEq)]
 pub(crate) struct CacheRead {
-    /// To be read from disk; may be empty.
+    /// The indexes that must be read from disk. The range may be empty.
     pub(super) on_disk: Range<u64>,
     /// The cached entries that follow `on_disk`.
     pub(super) cached: Vec<Entry>,

@@ -5,8 +5,8 @@ use crate::{AppliedEntry, Payload};
 use blockraft_primitives::{LogEntry, LogPosition};
 use std::{error::Error, ops::RangeInclusive};
 
-/// Returns the application's entries at those of `indexes` that the log has. A damaged entry is
-/// skipped with a warning, because it must not keep the member from replacing it.
+/// Returns the decoded application entries that the log holds within `indexes`. A damaged entry is
+/// skipped with a warning, because it must not prevent the member from replacing it.
 pub fn logged_entries(
     log: &dyn LogDevice,
     indexes: RangeInclusive<u64>,

@@ -1,9 +1,9 @@
 //! The log reader used by replication and by the state machine.
 
-use super::{cache::LogCache, device::LogDevice, store::corrupt};
+use super::{cache::LogCache, device::LogDevice};
 use crate::{
     Spawner,
-    codec::decode_entry,
+    codec::{corrupt, decode_entry},
     config::{APPEND_BYTES_MAX, APPLY_BYTES_MAX},
     runtime,
     types::{Entry, TypeConfig, Vote},
@@ -20,7 +20,7 @@ use std::{
     sync::Arc,
 };
 
-/// A handle to the log; cheap to clone.
+/// Reads log entries from the cache or from disk; cheap to clone.
 #[derive(Clone)]
 pub(crate) struct LogReader {
     device: Arc<dyn LogDevice>,
@@ -43,7 +43,7 @@ impl LogReader {
         Self { device, cache, spawner }
     }
 
-    /// The entries of `range` that the log holds, in order, up to about `bytes_max`.
+    /// Returns the entries of `range` that the log holds, in order, up to about `bytes_max`.
     async fn read(&self, range: Range<u64>, bytes_max: usize) -> io::Result<Vec<Entry>> {
         let read = self.cache.lock().read(range, bytes_max);
         if read.on_disk.is_empty() {
@@ -74,7 +74,8 @@ impl LogReader {
         read.await?.map_err(io::Error::other)
     }
 
-    /// Like [`Self::read`], of a range that the log must hold: starts with its first entry.
+    /// Reads the entries of `range` up to about `bytes_max`, and fails if the result would start
+    /// after `range.start` because the log was compacted.
     async fn read_from_start(&self, range: Range<u64>, bytes_max: usize) -> io::Result<Vec<Entry>> {
         let start = range.start;
         let entries = self.read(range, bytes_max).await?;
@@ -99,7 +100,8 @@ impl RaftLogReader<TypeConfig> for LogReader {
     ) -> Result<Vec<Entry>, io::Error> {
         let range = to_range(&range);
         let mut entries = self.read(range.clone(), usize::MAX).await?;
-        // Memory and disk meet in one read unless entries moved to disk in between.
+        // One read normally covers both disk and cache; it is repeated if entries were evicted in
+        // between.
         while let Some(last) = entries.last()
             && last.log_id.index + 1 < range.end
         {

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     Application, Spawner,
-    codec::{CodecError, decode, decode_entry, encode, encode_entry},
+    codec::{corrupt, decode, decode_entry, encode, encode_entry},
     config::LOG_WRITE_QUEUE_LEN_MAX,
     metric,
     node::Failure,
@@ -25,10 +25,11 @@ use parking_lot::Mutex;
 use std::{fmt, io, sync::Arc};
 use tokio::sync::{mpsc, oneshot};
 
-/// Bytes of an append that the core may write itself, see [`LogStore::write_at_once`].
+/// The maximum size of an append that Raft's core may write on its own task. See
+/// [`LogStore::write_at_once`].
 const DIRECT_WRITE_BYTES_MAX: usize = 64 * 1024;
 
-/// The log of one member. Dropping it ends its writer.
+/// One member's log, as openraft's log storage. Dropping it stops the writer thread.
 pub(crate) struct LogStore {
     reader: LogReader,
     pub(crate) cache: Arc<Mutex<LogCache>>,
@@ -36,11 +37,12 @@ pub(crate) struct LogStore {
     device: Arc<dyn LogDevice>,
     spawner: Spawner,
     failure: Failure,
-    /// See [`crate::RaftConfig::flushes_in_place`].
+    /// Whether Raft's core flushes short appends itself. See
+    /// [`crate::RaftConfig::flushes_in_place`].
     flushes_in_place: bool,
     /// The writer thread's activity, for stall detection.
     pub(crate) activity: Activity,
-    /// The commit mark that the next append takes to the disk.
+    /// The last committed log id, if it still has to be written with the next append.
     unsaved_committed: Option<LogId>,
     /// This member's id, and the source of its first entries as a leader.
     author: Option<(NodeId, Arc<dyn Application>)>,
@@ -53,7 +55,7 @@ impl fmt::Debug for LogStore {
 }
 
 impl LogStore {
-    /// Reads where the log stands and starts its writer. Blocks on the disk.
+    /// Loads the log's bounds and vote, and starts the writer thread. Blocks on disk I/O.
     pub(crate) fn open(
         device: Arc<dyn LogDevice>,
         spawner: Spawner,
@@ -61,9 +63,9 @@ impl LogStore {
         flushes_in_place: bool,
     ) -> Result<Self, StorageError> {
         let mut cache = open_cache_with_terms(&*device)?;
-        // Disks that were set back may have elected another leader in the same term. openraft
-        // cannot order two committed votes of one term, and would follow that leader without ever
-        // committing, so that the two chains are never compared.
+        // Members whose disks were rolled back may have elected another leader in the same term.
+        // openraft cannot order two committed votes of one term, and would follow that leader
+        // without ever committing, so that the two chains are never compared.
         cache.vote.iter_mut().for_each(|vote| vote.committed = false);
         let cache = Arc::new(Mutex::new(cache));
         let (sender, jobs) = mpsc::channel(LOG_WRITE_QUEUE_LEN_MAX);
@@ -128,13 +130,13 @@ impl LogStore {
         {
             return Ok(false);
         }
-        let started = Instant::now();
-        let marked = committed.map_or(Ok(()), |id| self.device.save_committed(&encode(&id)));
-        match marked.and_then(|()| self.device.append(records)) {
+        let started_at = Instant::now();
+        let commit_saved = committed.map_or(Ok(()), |id| self.device.save_committed(&encode(&id)));
+        match commit_saved.and_then(|()| self.device.append(records)) {
             Err(error) if error.is_full() => return Ok(false),
             written => written?,
         }
-        metric::log_append(started.elapsed(), records.len(), bytes);
+        metric::log_append(started_at.elapsed(), records.len(), bytes);
         self.cache.lock().set_durable(last.index + 1);
         Ok(true)
     }
@@ -153,7 +155,7 @@ fn stopped() -> io::Error {
     io::Error::other("the raft log has stopped after an earlier failure")
 }
 
-/// Reads the bounds and the vote of the log.
+/// Creates an empty cache from the stored bounds, vote, purge mark and commit mark.
 pub(crate) fn open_cache(device: &dyn LogDevice) -> Result<LogCache, StorageError> {
     let purged: Option<LogId> = read_mark("purge mark", device.purged())?;
     let vote: Option<Vote> = read_mark("vote", device.read_vote())?;
@@ -170,7 +172,7 @@ pub(crate) fn open_cache(device: &dyn LogDevice) -> Result<LogCache, StorageErro
     Ok(LogCache::opened(bounds.first, last, purged, vote, committed))
 }
 
-/// Like [`open_cache`], and also finds the first entry of each term by bisection.
+/// Loads the cache as [`open_cache`] does, and finds the first entry of each term by bisection.
 pub(crate) fn open_cache_with_terms(device: &dyn LogDevice) -> Result<LogCache, StorageError> {
     let mut cache = open_cache(device)?;
     let Some((first, last)) = device.bounds()?.first.zip(cache.last()) else { return Ok(cache) };
@@ -209,10 +211,6 @@ pub(crate) fn read_log_id(device: &dyn LogDevice, index: u64) -> Result<LogId, S
     };
     let entry = decode_entry(index, &record.bytes).map_err(|error| corrupt(&place, &error))?;
     Ok(entry.log_id)
-}
-
-pub(crate) fn corrupt(place: &str, error: &CodecError) -> StorageError {
-    StorageError::Corrupt { place: place.to_owned(), problem: error.to_string() }
 }
 
 impl RaftLogStorage<TypeConfig> for LogStore {
@@ -284,8 +282,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
         let from = next_index(&last_log_id);
         self.cache.lock().truncate_after(last_log_id);
-        let (done, cut) = oneshot::channel();
-        self.perform(Job::Truncate { from, done }, cut).await?;
+        let (done, truncated) = oneshot::channel();
+        self.perform(Job::Truncate { from, done }, truncated).await?;
         // In-flight appends have completed in the meantime, so truncate the cache again.
         self.cache.lock().truncate_after(last_log_id);
         Ok(())

@@ -1,4 +1,5 @@
-//! The thread that writes the log: group commit, in order.
+//! The log writer thread. It performs writes in order, and merges queued appends into one flush
+//! (group commit).
 
 use super::{cache::LogCache, device::LogDevice};
 use crate::{
@@ -17,23 +18,23 @@ use std::{io, ops::ControlFlow, sync::Arc, thread, time::Duration};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-/// Pause before a write is repeated that found the disk full.
+/// The delay before a write is retried after it found the disk full.
 const FULL_DISK_PAUSE: Duration = Duration::from_millis(500);
 
-/// A write, in the order in which Raft asked for it.
+/// A write that is queued for the log writer, in the order in which Raft issued it.
 pub(super) enum Job {
-    /// Durable before the callback fires. A new commit mark travels with it, and so wakes the
-    /// writer no second time.
+    /// Appends records, which are durable before the callback fires. It carries any new commit
+    /// mark, so that the writer is not woken separately for that.
     Append { records: Vec<LogRecord>, committed: Option<LogId>, callback: IOFlushed<TypeConfig> },
-    /// Durable before `done`.
+    /// Saves the vote, which is durable before `done` is notified.
     Vote { vote: Vec<u8>, done: oneshot::Sender<io::Result<()>> },
-    /// Durable before `done`.
+    /// Drops the records at and after index `from`, durably before `done` is notified.
     Truncate { from: u64, done: oneshot::Sender<io::Result<()>> },
-    /// Durable before `done`.
+    /// Drops the records up to `index`, durably before `done` is notified.
     Purge { index: u64, mark: Vec<u8>, done: oneshot::Sender<io::Result<()>> },
 }
 
-/// Runs until the store is dropped.
+/// The state of the log writer thread, which runs until the log store is dropped.
 pub(super) struct Writer {
     pub(super) device: Arc<dyn LogDevice>,
     pub(super) cache: Arc<Mutex<LogCache>>,
@@ -42,7 +43,7 @@ pub(super) struct Writer {
     pub(super) stop: CancellationToken,
 }
 
-/// Appends that become one durable write.
+/// Queued appends that are merged into one durable write.
 #[derive(Default)]
 struct Group {
     records: Vec<LogRecord>,
@@ -51,71 +52,71 @@ struct Group {
 }
 
 impl Writer {
-    /// Does `first` and the jobs that wait behind it. Breaks after a failure.
-    pub(super) fn step(&self, first: Job, jobs: &mut mpsc::Receiver<Job>) -> ControlFlow<()> {
-        let mut group = Group::default();
-        if let Err(error) = self.write_group(first, jobs, &mut group) {
-            self.fail(error, group, jobs);
+    /// Performs `first` and the writes queued behind it. Returns `Break` after a failure.
+    pub(super) fn step(&self, first: Job, actions: &mut mpsc::Receiver<Job>) -> ControlFlow<()> {
+        let mut batch = Group::default();
+        if let Err(error) = self.write_group(first, actions, &mut batch) {
+            self.fail(error, batch, actions);
             return ControlFlow::Break(());
         }
-        metric::log_queue(jobs.len());
+        metric::log_queue(actions.len());
         ControlFlow::Continue(())
     }
 
     fn write_group(
         &self,
         first: Job,
-        jobs: &mut mpsc::Receiver<Job>,
-        group: &mut Group,
+        actions: &mut mpsc::Receiver<Job>,
+        batch: &mut Group,
     ) -> Result<(), StorageError> {
-        self.take(first, group)?;
-        while group.bytes < LOG_WRITE_BYTES_MAX
-            && let Ok(job) = jobs.try_recv()
+        self.take(first, batch)?;
+        while batch.bytes < LOG_WRITE_BYTES_MAX
+            && let Ok(action) = actions.try_recv()
         {
-            self.take(job, group)?;
+            self.take(action, batch)?;
         }
-        self.flush(group)
+        self.flush(batch)
     }
 
-    fn take(&self, job: Job, group: &mut Group) -> Result<(), StorageError> {
-        match job {
+    fn take(&self, action: Job, batch: &mut Group) -> Result<(), StorageError> {
+        match action {
             Job::Append { records, committed, callback } => {
-                group.bytes += records.iter().map(|record| record.bytes.len()).sum::<usize>();
-                group.records.extend(records);
-                group.callbacks.push(callback);
+                batch.bytes += records.iter().map(|record| record.bytes.len()).sum::<usize>();
+                batch.records.extend(records);
+                batch.callbacks.push(callback);
                 // The commit mark is written with this group, never before the entries that it
                 // covers.
                 committed.map_or(Ok(()), |id| self.device.save_committed(&encode(&id)))
             }
             Job::Vote { vote, done } => {
-                let saved = self.flush(group);
+                let saved = self.flush(batch);
                 let saved = saved.and_then(|()| self.write(|log| log.save_vote(&vote)));
                 answer(done, saved)
             }
             Job::Truncate { from, done } => {
-                let cut = self.flush(group);
-                let cut = cut.and_then(|()| self.write(|log| log.truncate_from(from)));
-                answer(done, cut)
+                let truncated = self.flush(batch);
+                let truncated = truncated.and_then(|()| self.write(|log| log.truncate_from(from)));
+                answer(done, truncated)
             }
             Job::Purge { index, mark, done } => {
-                let purged = self.flush(group);
+                let purged = self.flush(batch);
                 let purged = purged.and_then(|()| self.write(|log| log.purge_to(index, &mark)));
                 answer(done, purged)
             }
         }
     }
 
-    fn flush(&self, group: &mut Group) -> Result<(), StorageError> {
-        if let Some(last) = group.records.last() {
+    fn flush(&self, batch: &mut Group) -> Result<(), StorageError> {
+        if let Some(last) = batch.records.last() {
             let next = last.index + 1;
-            let started = Instant::now();
-            self.write(|log| log.append(&group.records))?;
-            metric::log_append(started.elapsed(), group.records.len(), group.bytes);
+            let started_at = Instant::now();
+            self.write(|log| log.append(&batch.records))?;
+            metric::log_append(started_at.elapsed(), batch.records.len(), batch.bytes);
             self.cache.lock().set_durable(next);
         }
-        group.records.clear();
-        group.bytes = 0;
-        for callback in group.callbacks.drain(..) {
+        batch.records.clear();
+        batch.bytes = 0;
+        for callback in batch.callbacks.drain(..) {
             callback.io_completed(Ok(()));
         }
         Ok(())
@@ -127,21 +128,21 @@ impl Writer {
         &self,
         write: impl Fn(&dyn LogDevice) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
-        let mut is_told = false;
+        let mut has_logged_disk_full = false;
         loop {
             match write(&*self.device) {
                 Err(error) if error.is_full() && !self.stop.is_cancelled() => {
-                    if !is_told {
+                    if !has_logged_disk_full {
                         tracing::error!(
                             %error,
                             "cannot write the Raft log because the disk is full; writes are paused until you free disk space"
                         );
                     }
-                    is_told = true;
+                    has_logged_disk_full = true;
                     thread::sleep(FULL_DISK_PAUSE);
                 }
                 written => {
-                    if is_told && written.is_ok() {
+                    if has_logged_disk_full && written.is_ok() {
                         tracing::info!(
                             "disk space is available again; Raft log writes have resumed"
                         );
@@ -153,19 +154,19 @@ impl Writer {
     }
 
     /// Stops the writer after its first failure: fails all pending writes and closes the queue.
-    fn fail(&self, error: StorageError, group: Group, jobs: &mut mpsc::Receiver<Job>) {
+    fn fail(&self, error: StorageError, batch: Group, actions: &mut mpsc::Receiver<Job>) {
         let text = report(&self.failure, error);
-        let refused = || io::Error::other(text.clone());
-        for callback in group.callbacks {
-            callback.io_completed(Err(refused()));
+        let write_error = || io::Error::other(text.clone());
+        for callback in batch.callbacks {
+            callback.io_completed(Err(write_error()));
         }
-        jobs.close();
-        while let Ok(job) = jobs.try_recv() {
-            match job {
-                Job::Append { callback, .. } => callback.io_completed(Err(refused())),
+        actions.close();
+        while let Ok(action) = actions.try_recv() {
+            match action {
+                Job::Append { callback, .. } => callback.io_completed(Err(write_error())),
                 Job::Vote { done, .. } | Job::Truncate { done, .. } | Job::Purge { done, .. } => {
-                    // The asker may be gone already.
-                    let _ = done.send(Err(refused()));
+                    // The requester may have dropped its receiver.
+                    let _ = done.send(Err(write_error()));
                 }
             }
         }
@@ -178,7 +179,7 @@ impl Drop for Writer {
     }
 }
 
-/// Ends Raft for a failed write, and returns the error's text.
+/// Reports a failed write as fatal, which stops Raft, and returns the error's text.
 pub(super) fn report(failure: &Failure, error: StorageError) -> String {
     tracing::error!(
         %error,
@@ -194,11 +195,11 @@ fn answer(
     done: oneshot::Sender<io::Result<()>>,
     result: Result<(), StorageError>,
 ) -> Result<(), StorageError> {
-    let told = match &result {
+    let response = match &result {
         Ok(()) => Ok(()),
         Err(error) => Err(io::Error::other(error.to_string())),
     };
-    // The asker may be gone already.
-    let _ = done.send(told);
+    // The requester may have dropped its receiver.
+    let _ = done.send(response);
     result
 }

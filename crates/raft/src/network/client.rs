@@ -43,7 +43,7 @@ use tokio_util::task::TaskTracker;
 
 type Error = RPCError<TypeConfig>;
 
-/// Makes the clients of one node.
+/// Creates openraft's network client for each peer.
 #[derive(Clone, Debug)]
 pub(crate) struct NetworkFactory {
     pub(crate) transport: Transport,
@@ -54,7 +54,8 @@ pub(crate) struct NetworkFactory {
     pub(crate) holds: Arc<Holds>,
     pub(crate) transfers: Arc<Transfers>,
     pub(crate) quarantine: Arc<Quarantine>,
-    /// The read barriers that are under way.
+    /// Tracks the read barriers in progress. While there is one, no commit notification is
+    /// deferred.
     pub(crate) barriers: TaskTracker,
     pub(crate) commits: Arc<CommitAnnouncer>,
 }
@@ -87,7 +88,7 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
 pub(crate) struct Network {
     factory: NetworkFactory,
     target: NodeId,
-    /// Where appends go. Votes and transfers always go over the control plane.
+    /// The plane for append requests. Votes and leadership transfers always use the control plane.
     plane: Plane,
 }
 
@@ -102,9 +103,9 @@ impl Network {
         plane: Plane,
         kind: u8,
         payload: Bytes,
-        deadline: Duration,
+        request_timeout: Duration,
     ) -> Result<T, Error> {
-        ask(self.transport(), self.target, action, plane, kind, payload, deadline).await
+        ask(self.transport(), self.target, action, plane, kind, payload, request_timeout).await
     }
 
     async fn ask_for_vote(
@@ -125,21 +126,21 @@ impl Network {
         target: NodeId,
         plane: Plane,
         request: AppendEntriesRequest<TypeConfig>,
-        deadline: Duration,
+        request_timeout: Duration,
     ) -> Result<AppendResult<TypeConfig>, Error> {
         let prev = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(prev);
         let payload = encode_append(&request);
         let action = RPCTypes::AppendEntries;
         let outcome: AppendOutcome =
-            ask(&transport, target, action, plane, APPEND, payload, deadline).await?;
+            ask(&transport, target, action, plane, APPEND, payload, request_timeout).await?;
         outcome.into_result(prev, last).ok_or_else(|| {
             let error = io::Error::other("the member reported a conflict before the first entry");
             RPCError::Network(NetworkError::new(&error))
         })
     }
 
-    /// Returns the deadline of an append or a heartbeat. openraft suggests one heartbeat interval,
+    /// Returns the timeout of an append or a heartbeat. openraft suggests one heartbeat interval,
     /// which neither a flush nor a distant member can meet, and accepts later responses.
     fn append_deadline(&self) -> Duration {
         if self.plane == Plane::Replication {
@@ -157,13 +158,13 @@ async fn ask<T: Wire>(
     plane: Plane,
     kind: u8,
     payload: Bytes,
-    deadline: Duration,
+    request_timeout: Duration,
 ) -> Result<T, Error> {
-    let answer = transport
-        .request(target, plane, kind, payload, deadline)
+    let response = transport
+        .request(target, plane, kind, payload, request_timeout)
         .await
         .map_err(|error| rpc_error(transport, target, action, error))?;
-    T::from_bytes(&answer).map_err(|error| RPCError::Network(NetworkError::new(&error)))
+    T::from_bytes(&response).map_err(|error| RPCError::Network(NetworkError::new(&error)))
 }
 
 /// Converts a transport error for openraft, which backs off from an unreachable peer and retries
@@ -200,8 +201,8 @@ impl RaftNetworkV2<TypeConfig> for Network {
         rpc: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<AppendResult<TypeConfig>, Error> {
-        let deadline = self.append_deadline();
-        Self::append(self.transport().clone(), self.target, self.plane, rpc, deadline).await
+        let request_timeout = self.append_deadline();
+        Self::append(self.transport().clone(), self.target, self.plane, rpc, request_timeout).await
     }
 
     /// Pipelines append requests; responses are returned in request order. A deferred request that
@@ -217,7 +218,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
         // Heartbeats use this method too, on the control plane.
         let mut commits = (self.plane == Plane::Replication)
             .then(|| self.factory.commits.open_stream(self.target));
-        let answers = input
+        let responses = input
             .map(Some)
             .chain(stream::iter([None]))
             .filter_map(move |request| {
@@ -228,7 +229,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
                 };
                 let may_defer = self.factory.barriers.is_empty();
                 let deferral = commits.as_mut().and_then(|it| it.defer(&request, may_defer));
-                let deadline = self.append_deadline();
+                let request_timeout = self.append_deadline();
                 let transport = self.transport().clone();
                 let target = self.target;
                 let plane = self.plane;
@@ -238,13 +239,13 @@ impl RaftNetworkV2<TypeConfig> for Network {
                     {
                         return None;
                     }
-                    Some(Self::append(transport, target, plane, request, deadline).await)
+                    Some(Self::append(transport, target, plane, request, request_timeout).await)
                 }))
             })
             .buffered(APPEND_PIPELINE_LEN)
             .filter_map(ready)
             .boxed();
-        async move { Ok(answers) }.boxed()
+        async move { Ok(responses) }.boxed()
     }
 
     async fn vote(
@@ -278,7 +279,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
         tokio::select! {
             biased;
             closed = cancel => Err(StreamingError::Closed(closed)),
-            sent = offer::repeat(transport, (holds, transfers), self.target, offer) => match sent {
+            sent = offer::repeat(transport, holds, transfers, self.target, offer) => match sent {
                 Ok(response) => Ok(response),
                 Err(OfferError::Transport(error)) => {
                     let action = RPCTypes::InstallSnapshot;

@@ -1,8 +1,8 @@
 //! Defers the requests that carry nothing but a new commit index.
 //!
-//! openraft sends one to every follower after each commit, which doubles the messages of a lone
-//! entry. If no follower waits for the committed entries, the request is held until the next append
-//! supersedes it. Heartbeats carry the commit index as well, which bounds the delay.
+//! openraft sends one to every follower after each commit, which doubles the messages of an
+//! unbatched entry. If no follower waits for the committed entries, the request is held until the
+//! next append supersedes it. Heartbeats carry the commit index as well, which bounds the delay.
 
 use crate::{
     Application,
@@ -58,12 +58,14 @@ impl CommitAnnouncer {
 pub(super) struct CommitFilter {
     application: Arc<dyn Application>,
     release: Arc<Notify>,
-    /// `None` before the first request.
+    /// The commit indexes that the follower has received and needs; `None` before the first
+    /// request.
     progress: Option<Progress>,
-    /// Dropped to supersede the deferred request.
+    /// The sender that keeps the deferred request pending. Dropping it supersedes that request.
     held: Option<oneshot::Sender<()>>,
 }
 
+/// The commit index that a follower was sent, and the one that it must learn without delay.
 #[derive(Clone, Copy)]
 struct Progress {
     /// The commit index of the last request that was not deferred.

@@ -1,5 +1,5 @@
-//! Tracks when this node last heard from its leader. openraft reports only when a leader heard from
-//! its followers.
+//! Tracks when this node last received a message from its leader. openraft reports such times only
+//! on a leader, for its followers.
 
 use crate::runtime::Instant;
 use blockraft_primitives::NodeId;
@@ -16,12 +16,12 @@ struct ContactState {
     at: Instant,
     /// The time without any leader's message before this leader's first one.
     silence_before: Duration,
-    /// The last term whose leader was found to be gone.
+    /// The last term whose leader was detected to be down.
     ended_term: Option<u64>,
 }
 
 impl Contact {
-    /// Creates the state as if a leader had just been heard.
+    /// Creates the state as if a leader's message had just arrived.
     pub(crate) fn new() -> Self {
         let silence_before = Duration::ZERO;
         Self(Mutex::new(ContactState {
@@ -48,29 +48,29 @@ impl Contact {
         self.0.lock().at = Instant::now();
     }
 
-    /// Notes that the leader of `term` is gone.
+    /// Records that the leader of `term` is down.
     pub(crate) fn end_term(&self, term: u64) {
         self.0.lock().ended_term = Some(term);
     }
 
-    /// Whether the leader of `term` was found to be gone.
+    /// Returns whether the leader of `term` was detected to be down.
     pub(crate) fn has_ended(&self, term: u64) -> bool {
         self.0.lock().ended_term == Some(term)
     }
 
-    /// Returns the time since a leader was last heard.
+    /// Returns the time since the last message from a leader.
     pub(crate) fn silence(&self) -> Duration {
         self.0.lock().at.elapsed()
     }
 
-    /// Returns how long no leader was heard before `leader` took over. `None` until it has been
-    /// heard, unless it `is_own`.
-    pub(crate) fn silence_before(&self, leader: NodeId, is_own: bool) -> Option<Duration> {
+    /// Returns how long no leader's message arrived before `leader` took over. Returns `None`
+    /// before its first message, unless `is_local` says that this node is that leader.
+    pub(crate) fn silence_before(&self, leader: NodeId, is_local: bool) -> Option<Duration> {
         let state = self.0.lock();
         if state.leader == Some(leader) {
             Some(state.silence_before)
         } else {
-            is_own.then(|| state.at.elapsed())
+            is_local.then(|| state.at.elapsed())
         }
     }
 }

@@ -83,7 +83,8 @@ async fn append(
     match admission {
         Admission::Follow => {}
         Admission::Observe => {
-            (request.prev_log_id, request.leader_commit) = (None, None);
+            request.prev_log_id = None;
+            request.leader_commit = None;
             request.entries.clear();
         }
         Admission::Ignore => return Err(refusal()),
@@ -110,9 +111,9 @@ async fn election_request(
         VOTE | PRE_VOTE if !quarantine.may_vote_for(peer) => Err(refusal()),
         TRANSFER if quarantine.is_active() => Err(refusal()),
         VOTE | PRE_VOTE => {
-            let own_vote = raft.metrics().borrow_watched().vote;
+            let local_vote = raft.metrics().borrow_watched().vote;
             let request =
-                VoteMessage::from_bytes(&payload).map_err(refused)?.into_request(own_vote);
+                VoteMessage::from_bytes(&payload).map_err(refused)?.into_request(local_vote);
             if kind == VOTE {
                 respond(raft.vote(request).await)
             } else {
@@ -126,7 +127,7 @@ async fn election_request(
     }
 }
 
-/// Responds on the snapshot plane.
+/// Handles the requests on the snapshot plane: snapshot offers, log holds and state pulls.
 pub(crate) struct SnapshotHandler {
     pub(crate) application: Arc<dyn Application>,
     pub(crate) transfer: StateTransfer,

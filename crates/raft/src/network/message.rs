@@ -1,4 +1,4 @@
-//! The bytes of Raft's messages.
+//! The kind bytes of Raft's messages, and the encoding of append requests.
 
 use crate::{
     codec::{CodecError, decode, decode_entry, encode, put_entry},
@@ -8,22 +8,22 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use openraft::raft::AppendEntriesRequest;
 use serde::{Deserialize, Serialize};
 
-/// Kinds on the control and replication planes.
+// Message kinds on the control and replication planes.
 pub(crate) const APPEND: u8 = 1;
 pub(crate) const VOTE: u8 = 2;
 pub(crate) const PRE_VOTE: u8 = 3;
 pub(super) const TRANSFER: u8 = 4;
-/// Empty; the response is a [`Report`](super::Report).
+/// A health probe. The request is empty, and the response is a [`Report`](super::Report).
 pub(super) const PROBE: u8 = 16;
-/// Ids of committed entries; the response is a [`LogMatch`](blockraft_membership::LogMatch).
-/// Release 0.2.0 refuses it.
+/// A log comparison. The request holds ids of committed entries, and the response is a
+/// [`LogMatch`](blockraft_membership::LogMatch). Release 0.2.0 refuses it.
 pub(crate) const COMPARE: u8 = 17;
 
-// Kinds on the snapshot plane. 1 to 4 are reserved: releases 850412d and 86d84a7 sent snapshot
-// files with them.
-/// An [`Offer`](crate::state_transfer::offer::Offer).
+// Message kinds on the snapshot plane. 1 to 4 are reserved: releases 850412d and 86d84a7 sent
+// snapshot files with them.
+/// A leader's snapshot offer. The request is an [`Offer`](crate::state_transfer::offer::Offer).
 pub(crate) const OFFER: u8 = 5;
-/// The position behind which the sender wants the log kept.
+/// A log hold. The request is the position after which the sender needs the log retained.
 pub(crate) const HOLD: u8 = 6;
 /// A request for the application's state.
 pub(crate) const PULL: u8 = 7;

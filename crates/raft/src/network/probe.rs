@@ -20,7 +20,7 @@ use std::{
 /// a handshake or a busy thread.
 const SAMPLE_COUNT: usize = 3;
 
-/// The response to a probe.
+/// A member's response to a health probe.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Report {
     pub(crate) is_stalled: bool,
@@ -29,7 +29,8 @@ pub(crate) struct Report {
     pub(crate) unreached: BTreeSet<NodeId>,
 }
 
-/// This member's condition, and the results of its probes.
+/// Sends and responds to health probes. It holds this member's health and the last result for each
+/// peer.
 #[derive(Debug)]
 pub(crate) struct Probes {
     transport: Transport,
@@ -45,7 +46,7 @@ struct ProbeState {
 
 #[derive(Debug, Default)]
 struct Peer {
-    /// `None` if the last probe failed.
+    /// The peer's response to the last probe; `None` if that probe failed.
     report: Option<Report>,
     round_trips: VecDeque<Duration>,
 }
@@ -55,21 +56,22 @@ impl Probes {
         Self { transport, state: Mutex::default() }
     }
 
-    /// Probes `peer` and keeps the result; `None` if it does not respond.
-    pub(crate) async fn ask(&self, peer: NodeId, deadline: Duration) -> Option<Report> {
-        let started = Instant::now();
-        let response = self.transport.request(peer, Plane::Control, PROBE, Bytes::new(), deadline);
+    /// Probes `peer` and records the result. Returns `None` if it does not respond.
+    pub(crate) async fn ask(&self, peer: NodeId, probe_timeout: Duration) -> Option<Report> {
+        let started_at = Instant::now();
+        let response =
+            self.transport.request(peer, Plane::Control, PROBE, Bytes::new(), probe_timeout);
         let report: Option<Report> = response.await.ok().and_then(|bytes| decode(&bytes).ok());
         let mut state = self.state.lock();
-        let known = state.peers.entry(peer).or_default();
-        known.round_trips.push_front(started.elapsed());
-        known.round_trips.truncate(if report.is_some() { SAMPLE_COUNT } else { 0 });
-        known.report.clone_from(&report);
+        let results = state.peers.entry(peer).or_default();
+        results.round_trips.push_front(started_at.elapsed());
+        results.round_trips.truncate(if report.is_some() { SAMPLE_COUNT } else { 0 });
+        results.report.clone_from(&report);
         report
     }
 
-    /// The response to another member's probe. A member in quarantine reports a stall, so that no
-    /// leader hands over to it.
+    /// Returns the encoded response to another member's probe. A quarantined member reports a
+    /// stall, so that no leader transfers leadership to it.
     pub(super) fn respond(&self, is_quarantined: bool) -> Bytes {
         let state = self.state.lock();
         let unreached = state.peers.iter().filter(|(_, peer)| peer.report.is_none());
@@ -81,18 +83,19 @@ impl Probes {
         encode(&report).into()
     }
 
-    /// Sets what this member reports of itself.
+    /// Sets the stall and the applied index that this member reports to probes.
     pub(crate) fn set_own(&self, stall: Option<Stall>, applied_index: Option<u64>) {
         let mut state = self.state.lock();
-        (state.stall, state.applied_index) = (stall, applied_index);
+        state.stall = stall;
+        state.applied_index = applied_index;
     }
 
-    /// This member's stall.
+    /// Returns which of this member's workers is stalled, if any.
     pub(crate) fn stall(&self) -> Option<Stall> {
         self.state.lock().stall
     }
 
-    /// Forgets all members but these.
+    /// Drops the probe results of all members except `peers`.
     pub(crate) fn retain(&self, peers: &[NodeId]) {
         self.state.lock().peers.retain(|id, _| peers.contains(id));
     }
@@ -102,7 +105,7 @@ impl Probes {
         self.state.lock().peers.get(&peer)?.report.clone()
     }
 
-    /// The round trip to `peer`, once it has responded several times in a row.
+    /// Returns the round-trip time to `peer`, once it has responded several times in a row.
     pub(crate) fn round_trip(&self, peer: NodeId) -> Option<Duration> {
         let state = self.state.lock();
         let samples = &state.peers.get(&peer)?.round_trips;

@@ -36,7 +36,7 @@ pub(super) trait Wire: Sized {
 pub(super) struct VoteMessage {
     vote: Vote,
     last_log_id: Option<LogId>,
-    /// Whether the leader of the preceding term has asked the candidate to take over.
+    /// Whether the leader of the preceding term is transferring its leadership to the candidate.
     is_leadership_transfer: bool,
 }
 
@@ -49,18 +49,19 @@ impl VoteMessage {
         }
     }
 
-    /// Converts the message for a voter whose own vote is `own_vote`.
+    /// Converts the message into openraft's request, for a voter whose current vote is
+    /// `local_vote`.
     ///
     /// The message does not name the leader that transfers its leadership. The candidate campaigns
     /// in the term after that leader's, and a term has one leader, so the term identifies it.
-    pub(super) fn into_request(self, own_vote: Vote) -> VoteRequest<TypeConfig> {
+    pub(super) fn into_request(self, local_vote: Vote) -> VoteRequest<TypeConfig> {
         let is_next_term =
-            own_vote.leader_id().term.checked_add(1) == Some(self.vote.leader_id().term);
-        let is_authorized = self.is_leadership_transfer && own_vote.committed && is_next_term;
+            local_vote.leader_id().term.checked_add(1) == Some(self.vote.leader_id().term);
+        let is_authorized = self.is_leadership_transfer && local_vote.committed && is_next_term;
         VoteRequest {
             vote: self.vote,
             last_log_id: self.last_log_id,
-            leadership_transfer_from: is_authorized.then_some(own_vote),
+            leadership_transfer_from: is_authorized.then_some(local_vote),
         }
     }
 }
@@ -72,7 +73,8 @@ impl Wire for VoteResponse<TypeConfig> {
         (self.vote, self.vote_granted, self.last_log_id)
     }
 
-    fn from_form((vote, vote_granted, last_log_id): Self::Form) -> Self {
+    fn from_form(form: Self::Form) -> Self {
+        let (vote, vote_granted, last_log_id) = form;
         Self { vote, vote_granted, last_log_id }
     }
 }
@@ -84,7 +86,8 @@ impl Wire for TransferLeaderRequest<TypeConfig> {
         (*self.from_leader(), *self.to_node_id(), self.last_log_id().copied())
     }
 
-    fn from_form((from, to, last_log_id): Self::Form) -> Self {
+    fn from_form(form: Self::Form) -> Self {
+        let (from, to, last_log_id) = form;
         Self::new(from, to, last_log_id)
     }
 }
@@ -227,11 +230,11 @@ mod tests {
             (Some(leader), Vote::new_committed(1, 4), None),
             (Some(leader), Vote::new_committed(3, 4), None),
         ];
-        for (leadership_transfer_from, own_vote, expected) in rows {
+        for (leadership_transfer_from, local_vote, expected) in rows {
             let vote = Vote::new(3, 2);
             let sent = VoteRequest { vote, last_log_id: None, leadership_transfer_from };
-            let received = VoteMessage::new(&sent).into_request(own_vote);
-            assert_eq!(received.leadership_transfer_from, expected, "{own_vote}");
+            let received = VoteMessage::new(&sent).into_request(local_vote);
+            assert_eq!(received.leadership_transfer_from, expected, "{local_vote}");
         }
     }
 

@@ -18,7 +18,8 @@ use openraft::{
 };
 use std::{sync::Arc, time::Duration};
 
-/// The task that watches the leader's connection.
+/// The task that starts an election as soon as the leader's connection closes and the leader is
+/// found to be down.
 pub(super) struct Failover {
     pub(super) raft: Raft<TypeConfig, StateMachine>,
     pub(super) transport: Transport,
@@ -39,10 +40,10 @@ struct Leader {
 impl Failover {
     /// Runs until it is dropped.
     pub(super) async fn run(self) {
-        let mut hang_ups = self.transport.hang_ups();
+        let mut disconnects = self.transport.hang_ups();
         loop {
-            // The leader's may be among those that were missed.
-            let peer = hang_ups.recv().await.ok();
+            // If the receiver has lagged, the leader's disconnect may be among the missed ones.
+            let peer = disconnects.recv().await.ok();
             if let Some(leader) = self.leader()
                 && peer.is_none_or(|peer| peer == leader.id)
                 && self.is_gone(&leader).await
@@ -68,18 +69,18 @@ impl Failover {
     }
 
     async fn is_gone(&self, leader: &Leader) -> bool {
-        let wait = Duration::from_millis(self.config.election_min_ms);
-        match timeout(wait, self.transport.identify(&leader.address)).await {
+        let identify_timeout = Duration::from_millis(self.config.election_min_ms);
+        match timeout(identify_timeout, self.transport.identify(&leader.address)).await {
             Ok(found) => found.ok() != Some(leader.id),
             // A stopped container's address disappears with its process, so connections are not
             // refused.
-            Err(_) => self.contact.silence() > wait / 2,
+            Err(_) => self.contact.silence() > identify_timeout / 2,
         }
     }
 
     async fn replace(&self, leader: &Leader) -> Result<(), Fatal<TypeConfig>> {
         self.contact.end_term(leader.vote.leader_id().term);
-        // A transfer to another node than this one only drops the lease of that vote, and is never
+        // A transfer to a node other than this one only drops the lease of that vote, and is never
         // refused.
         let release = TransferLeaderRequest::new(leader.vote, leader.id, None);
         let _ = self.raft.handle_transfer_leader(release).await?;

@@ -4,7 +4,7 @@ use crate::RaftError;
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// Keeps the first failure and wakes the tasks that wait for one.
+/// Stores Raft's first fatal error and wakes the tasks that wait for one.
 #[derive(Clone, Debug)]
 pub(crate) struct Failure {
     first: Arc<watch::Sender<Option<Arc<RaftError>>>>,
@@ -20,11 +20,11 @@ impl Failure {
     /// Records an error if it is the first; later ones are its consequences.
     pub(crate) fn report(&self, error: RaftError) {
         self.first.send_if_modified(|first| {
-            let news = first.is_none();
-            if news {
+            let is_first = first.is_none();
+            if is_first {
                 *first = Some(Arc::new(error));
             }
-            news
+            is_first
         });
     }
 

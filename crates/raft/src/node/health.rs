@@ -17,34 +17,35 @@ use std::{collections::BTreeMap, fmt, time::Duration};
 /// Interval between worker checks and between rounds of probes. Faults are timed by counting
 /// checks, so a pause of the whole process does not count as one.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// Consecutive checks that find the log writer at the same write before it counts as stalled.
+/// Consecutive checks that find the log writer busy with the same write before it counts as
+/// stalled.
 const LOG_STALL_LOOKS: u32 = 6;
-/// Consecutive checks that find the state machine at the same entries before it counts as stalled.
-/// Large blocks are slow.
+/// Consecutive checks that find the state machine busy with the same entries before it counts as
+/// stalled. Large blocks are slow.
 const APPLY_STALL_LOOKS: u32 = 10;
 /// Consecutive checks that find a majority unable to dial the leader before it transfers
 /// leadership.
 const UNREACHED_LOOKS: u32 = 6;
 /// Checks or probe rounds between log messages about a persistent fault.
 const REMINDER_LOOKS: u32 = 120;
-/// The deadline of a probe.
+/// The timeout of a health probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The task that sends probes and watches the workers.
+/// The task that sends health probes, and watches the log writer and the state machine for stalls.
 pub(super) struct Health {
     pub(super) node: RaftNode,
     pub(super) log_writer: Activity,
     pub(super) state_machine: Activity,
 }
 
-/// The reason for which a leader hands over.
+/// A fault that makes a leader transfer its leadership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
     Stall(Stall),
     Unreached,
 }
 
-/// Counts the consecutive checks that find a worker at the same job.
+/// Counts the consecutive checks that find a worker busy with the same job.
 #[derive(Default)]
 struct Stopwatch {
     job: Option<u64>,
@@ -62,18 +63,18 @@ impl Health {
     async fn probe_voters(&self) {
         let probes = &self.node.probes;
         let config = &self.node.config;
-        let mut warned_in = BTreeMap::<NodeId, u32>::new();
+        let mut warned_rounds = BTreeMap::<NodeId, u32>::new();
         for round in (0..=u32::MAX).cycle() {
             let voters = other_voters(&self.node.status.borrow());
             probes.retain(&voters);
-            warned_in.retain(|_, warned| round.wrapping_sub(*warned) < REMINDER_LOOKS);
+            warned_rounds.retain(|_, warned| round.wrapping_sub(*warned) < REMINDER_LOOKS);
             join_all(voters.iter().map(|voter| probes.ask(*voter, PROBE_TIMEOUT))).await;
             for voter in voters {
                 if let Some(round_trip) = probes.round_trip(voter)
                     && round_trip > config.round_trip_max()
-                    && !warned_in.contains_key(&voter)
+                    && !warned_rounds.contains_key(&voter)
                 {
-                    warned_in.insert(voter, round);
+                    warned_rounds.insert(voter, round);
                     let node = node_number(voter);
                     let round_trip_ms = round_trip.as_millis();
                     tracing::warn!(
@@ -89,42 +90,45 @@ impl Health {
     }
 
     async fn watch(&self) {
-        let mut writing = Stopwatch::default();
-        let mut applying = Stopwatch::default();
-        let mut unreached_looks = 0;
+        let mut log_stall_detector = Stopwatch::default();
+        let mut apply_stall_detector = Stopwatch::default();
+        let mut unreachable_checks = 0;
         let mut fault = None;
-        let mut fault_looks = 0;
+        let mut fault_checks = 0;
         // A core that is blocked on the disk does not notice its successor and keeps reporting
         // itself as leader.
-        let mut term_given_up = None;
+        let mut transferred_term = None;
         loop {
             sleep(INTERVAL).await;
             let status = self.node.status.borrow().clone();
-            let stall = match (writing.look(&self.log_writer), applying.look(&self.state_machine)) {
+            let stall = match (
+                log_stall_detector.look(&self.log_writer),
+                apply_stall_detector.look(&self.state_machine),
+            ) {
                 (LOG_STALL_LOOKS.., _) => Some(Stall::Log),
                 (_, APPLY_STALL_LOOKS..) => Some(Stall::Apply),
                 _ => None,
             };
             self.node.probes.set_own(stall, status.applied_index);
             metric::stalled(stall.is_some());
-            unreached_looks =
-                if self.is_unreached_leader(&status) { unreached_looks + 1 } else { 0 };
-            let unreached = (unreached_looks >= UNREACHED_LOOKS).then_some(Fault::Unreached);
+            unreachable_checks =
+                if self.is_unreached_leader(&status) { unreachable_checks + 1 } else { 0 };
+            let unreached = (unreachable_checks >= UNREACHED_LOOKS).then_some(Fault::Unreached);
             let found = stall.map(Fault::Stall).or(unreached);
             if matches!((fault, found), (Some(Fault::Stall(_)), None)) {
                 tracing::info!("Raft log processing has resumed");
             }
-            fault_looks = if found == fault { (fault_looks + 1) % REMINDER_LOOKS } else { 0 };
+            fault_checks = if found == fault { (fault_checks + 1) % REMINDER_LOOKS } else { 0 };
             fault = found;
             let Some(fault) = fault else { continue };
-            if fault_looks == 0 {
+            if fault_checks == 0 {
                 tracing::error!("{fault}");
             }
             if status.is_leader()
-                && term_given_up != Some(status.term)
+                && transferred_term != Some(status.term)
                 && let Some(target) = self.find_better_leader(&status, fault).await
             {
-                term_given_up = Some(status.term);
+                transferred_term = Some(status.term);
                 tracing::warn!("transferring leadership to node {}: {fault}", node_number(target));
                 // Heartbeats end either way, so if the target does not take over, the others elect
                 // by their timers.
@@ -183,14 +187,14 @@ impl fmt::Display for Fault {
     }
 }
 
-/// The voters other than this node; none if it is no member.
+/// Returns the voters other than this node, or none if this node is not a member.
 fn other_voters(status: &RaftStatus) -> Vec<NodeId> {
     let is_member = status.members.iter().any(|member| member.id == status.id);
     let voters = status.members.iter().filter(|member| is_member && member.voter);
     voters.map(|member| member.id).filter(|id| *id != status.id).collect()
 }
 
-/// Whether a voter and this many others are a majority.
+/// Returns whether one voter and `others` further voters form a majority.
 fn is_majority(others: usize, status: &RaftStatus) -> bool {
     2 * (others + 1) > status.members.iter().filter(|member| member.voter).count()
 }

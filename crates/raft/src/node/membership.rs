@@ -18,10 +18,10 @@ use std::{
 
 type Change = ChangeMembers<NodeId, Member>;
 
-/// The time that a change waits for a new leader's first commit. The addition of a learner also
-/// waits for an earlier change.
+/// How long a membership change waits for a new leader's first commit. The addition of a learner
+/// also waits for an earlier change.
 const CHANGE_WAIT: Duration = Duration::from_secs(4);
-/// The pause before a change is tried again.
+/// The delay before a membership change is retried.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 impl RaftNode {
@@ -35,17 +35,17 @@ impl RaftNode {
     ) -> Result<(), MembershipChangeError> {
         let add = Change::AddNodes(BTreeMap::from([(id, member)]));
         let change = Change::Batch(vec![Change::RemoveNodes(instead_of), add]);
-        let started = Instant::now();
+        let started_at = Instant::now();
         if self.config.has_unlogged_state {
-            // Until the log has lost its first entry, a learner would replay it on the wrong state
-            // instead of pulling the state.
+            // Until the log's first entry is purged, a learner would apply the log to the wrong
+            // state instead of pulling the state.
             let wait = self.raft.wait(Some(CHANGE_WAIT));
-            let cut = wait.metrics(|now| now.purged.is_some(), "the first cut").await;
-            cut.map_err(|_| MembershipChangeError::InProgress)?;
+            let first_purge = wait.metrics(|now| now.purged.is_some(), "the first cut").await;
+            first_purge.map_err(|_| MembershipChangeError::InProgress)?;
         }
         loop {
             match self.change(change.clone()).await {
-                Err(MembershipChangeError::InProgress) if started.elapsed() < CHANGE_WAIT => {
+                Err(MembershipChangeError::InProgress) if started_at.elapsed() < CHANGE_WAIT => {
                     sleep(RETRY_PAUSE).await
                 }
                 result => return result,
@@ -53,7 +53,7 @@ impl RaftNode {
         }
     }
 
-    /// Makes a learner a voter, in the place of the voters of `instead_of`. Call it when the
+    /// Promotes a learner to a voter, and removes the voters in `instead_of`. Call it when the
     /// learner has caught up, or commits wait for it.
     pub async fn promote(
         &self,
@@ -80,8 +80,8 @@ impl RaftNode {
         .await
     }
 
-    /// Updates a member's addresses. The caller must have verified that it is there: two nodes with
-    /// one id would cast two votes.
+    /// Updates a member's addresses. The caller must have verified that the member listens there:
+    /// two nodes with one id would cast two votes.
     pub async fn move_member(
         &self,
         id: NodeId,
@@ -90,13 +90,13 @@ impl RaftNode {
         self.change(Change::SetNodes(BTreeMap::from([(id, member)]))).await
     }
 
-    /// Takes the second step of a change whose first one was committed, see
+    /// Completes a membership change whose joint configuration is committed. See
     /// [`crate::RaftStatus::is_changing`].
     pub async fn complete_change(&self) -> Result<(), MembershipChangeError> {
         self.change(Change::AddVoterIds(BTreeSet::new())).await
     }
 
-    /// Takes the first of the two steps that make a learner a voter.
+    /// Commits only the joint configuration that promotes a learner, leaving the change incomplete.
     #[cfg(test)]
     pub(crate) async fn begin_promotion(&self, id: NodeId) {
         let members = self.status.borrow().members.clone();
@@ -109,8 +109,8 @@ impl RaftNode {
     }
 
     async fn change(&self, change: Change) -> Result<(), MembershipChangeError> {
-        let _turn = self.change.lock().await;
-        let started = Instant::now();
+        let _change_guard = self.change.lock().await;
+        let started_at = Instant::now();
         loop {
             // Not retained: a voter that is removed does not stay on as a learner.
             match self.raft.change_membership(change.clone(), false).await {
@@ -118,7 +118,7 @@ impl RaftNode {
                 // A new leader accepts changes once an entry of its own term is committed.
                 Err(OpenraftError::APIError(ClientWriteError::ChangeMembershipError(
                     ChangeMembershipError::UncommittedLeaderLog(_),
-                ))) if started.elapsed() < CHANGE_WAIT => sleep(RETRY_PAUSE).await,
+                ))) if started_at.elapsed() < CHANGE_WAIT => sleep(RETRY_PAUSE).await,
                 Err(OpenraftError::APIError(error)) => return Err(refusal(error)),
                 Err(OpenraftError::Fatal(_)) => return Err(MembershipChangeError::Fatal),
             }
@@ -146,7 +146,7 @@ fn refusal(error: ClientWriteError<TypeConfig>) -> MembershipChangeError {
             | ChangeMembershipError::UserDefined(_)
             | ChangeMembershipError::NodeMetadataChanged(_) => MembershipChangeError::Unsupported,
         },
-        // The second step found another membership than the first one had left.
+        // The membership was changed between the two steps.
         ClientWriteError::PreconditionFailed(_) => MembershipChangeError::Unknown,
     }
 }

@@ -42,15 +42,15 @@ impl Future for Proposal {
 }
 
 impl RaftNode {
-    /// Proposes an entry and waits until it was committed and applied here. No deadline: a leader
-    /// that lost its quorum keeps a proposal that it took until the quorum is back or another
-    /// leads. A caller that gives up must count the outcome as unknown.
+    /// Proposes an entry and waits until it was committed and applied here. There is no timeout: a
+    /// leader that has lost its quorum holds an accepted proposal until the quorum returns or
+    /// another member leads. A caller that gives up must count the outcome as unknown.
     pub async fn propose(&self, entry: Bytes) -> Result<Output, ProposeError> {
         self.propose_ff(entry).await?.await
     }
 
-    /// Hands an entry to Raft and returns once it is queued; many may be on their way. Entries of
-    /// one caller that awaits each call are logged in the order of the calls.
+    /// Submits an entry to Raft and returns once it is queued, so that many can be in flight.
+    /// Entries of one caller that awaits each call are logged in the order of the calls.
     pub async fn propose_ff(&self, entry: Bytes) -> Result<Proposal, ProposeError> {
         let (responder, completed) =
             ProgressResponder::<TypeConfig, ClientWriteResult<TypeConfig>>::complete_only();

@@ -7,10 +7,10 @@ use futures::{StreamExt, stream::FuturesUnordered};
 use std::time::Duration;
 
 impl RaftNode {
-    /// Hands leadership to `to`, or to a voter with a current log, and waits until this node sees
-    /// another leader. The target must respond to a probe first, because proposals are refused from
-    /// the hand-over on. When it does not take over, the cluster elects as it would without this
-    /// call.
+    /// Transfers leadership to `to`, or to a voter with a current log, and waits until this node
+    /// sees another leader. The target must respond to a probe first, because proposals are refused
+    /// once the transfer has started. If it does not take over, the cluster elects as it would
+    /// without this call.
     pub async fn transfer_leadership(&self, to: Option<NodeId>) -> Result<NodeId, TransferError> {
         let mut status = self.status.borrow().clone();
         if !status.is_leader() {
@@ -33,11 +33,11 @@ impl RaftNode {
         status: &RaftStatus,
         is_suitable: impl Fn(NodeId, &Report) -> bool,
     ) -> Option<NodeId> {
-        let deadline = self.config.append_timeout();
+        let probe_timeout = self.config.append_timeout();
         let voters = status.members.iter().filter(|member| member.voter && member.id != status.id);
         let mut responses = FuturesUnordered::new();
         for voter in voters {
-            responses.push(async move { (voter, self.probes.ask(voter.id, deadline).await) });
+            responses.push(async move { (voter, self.probes.ask(voter.id, probe_timeout).await) });
         }
         let mut best = None;
         while let Some((voter, report)) = responses.next().await {

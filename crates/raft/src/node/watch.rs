@@ -19,15 +19,15 @@ use tokio::sync::watch;
 
 /// Polling interval for detecting silence, which triggers no metrics update.
 const LISTENING_INTERVAL: Duration = Duration::from_millis(500);
-/// Changes of the metrics that are published at once within one [`BURST_WINDOW`]. After that, one
-/// is published per window until a window passes without a change. Every entry changes the metrics
-/// several times, and every publication wakes all watchers.
+/// The number of metrics changes that are published immediately within one [`BURST_WINDOW`]. After
+/// that, one is published per window until a window passes without a change. Every entry changes
+/// the metrics several times, and every publication wakes all watchers.
 const BURST_LEN_MAX: u32 = 16;
 /// The longest time by which the published indexes lag under load. A change of vote, role or
 /// members never waits.
 const BURST_WINDOW: Duration = Duration::from_millis(25);
 
-/// The parts of the status that openraft's metrics lack.
+/// The sources of those status fields that openraft's metrics lack.
 pub(super) struct Sources {
     pub(super) contact: Arc<Contact>,
     pub(super) probes: Arc<Probes>,
@@ -35,28 +35,29 @@ pub(super) struct Sources {
     pub(super) quarantine: Arc<Quarantine>,
 }
 
-/// Starts the task that publishes the status. It ends when Raft does.
+/// Starts the task that publishes the status. It exits when Raft stops.
 pub(super) fn spawn(
     raft: &Raft<TypeConfig, StateMachine>,
     transport: Transport,
-    Sources { contact, probes, transfers, quarantine }: Sources,
+    sources: Sources,
     failure: Failure,
     election_min: Duration,
     spawner: &Spawner,
 ) -> watch::Receiver<RaftStatus> {
+    let Sources { contact, probes, transfers, quarantine } = sources;
     let mut metrics = raft.metrics();
     let mut roles = raft.server_metrics();
     let mut first = RaftStatus::from_metrics(&metrics.borrow_watched(), contact.silence());
     first.is_quarantined = quarantine.is_active();
     learn_addresses(&transport, &first);
     let (sender, status) = watch::channel(first);
-    let mut leaders = Leaders { last: None, election_min };
-    // When a majority last followed this node.
-    let mut quorum_heard: Option<Instant> = None;
+    let mut leader_changes = Leaders { last: None, election_min };
+    // The last time at which a majority acknowledged this node as leader.
+    let mut quorum_acked_at: Option<Instant> = None;
     let guard = spawner.guard("raft status task");
     runtime::spawn(&spawner.tasks, async move {
         let _guard = guard;
-        let mut burst_began = Instant::now();
+        let mut burst_started_at = Instant::now();
         let mut burst_len = 0;
         loop {
             if burst_len >= BURST_LEN_MAX {
@@ -65,8 +66,9 @@ pub(super) fn spawn(
             }
             let mut change = metrics.changed().now_or_never();
             if change.is_none() {
-                if burst_began.elapsed() >= BURST_WINDOW {
-                    (burst_began, burst_len) = (Instant::now(), 0);
+                if burst_started_at.elapsed() >= BURST_WINDOW {
+                    burst_started_at = Instant::now();
+                    burst_len = 0;
                 }
                 change = timeout(LISTENING_INTERVAL, metrics.changed()).await.ok();
             }
@@ -78,14 +80,14 @@ pub(super) fn spawn(
                     contact.expect();
                 }
                 if let Some(at) = metrics.last_quorum_acked.as_deref() {
-                    quorum_heard = Some(Instant::now() - openraft::Instant::elapsed(at));
+                    quorum_acked_at = Some(Instant::now() - openraft::Instant::elapsed(at));
                 }
                 let now = RaftStatus::from_metrics(&metrics, contact.silence());
                 (now, metrics.running_state.clone().err())
             };
             metric::status(&sender.borrow(), &now);
-            leaders.follow(&now, &contact, quorum_heard);
-            now.leader_change = leaders.last;
+            leader_changes.follow(&now, &contact, quorum_acked_at);
+            now.leader_change = leader_changes.last;
             now.stall = probes.stall();
             now.transfers = transfers.all();
             let excluded = transport.excluded().into_iter();
@@ -99,7 +101,7 @@ pub(super) fn spawn(
                 changed
             });
             match stopped {
-                // The node was asked to stop.
+                // Raft was shut down on request.
                 Some(Fatal::Stopped) => return,
                 Some(fatal) => return failure.report(RaftError::Stopped(fatal.to_string())),
                 None if ended => return,
@@ -118,9 +120,9 @@ struct Leaders {
 }
 
 impl Leaders {
-    /// Logs a change of leader, if there is one. `quorum_heard` is when a majority last
+    /// Logs a change of leader, if there is one. `quorum_acked_at` is when a majority last
     /// acknowledged this node.
-    fn follow(&mut self, now: &RaftStatus, contact: &Contact, quorum_heard: Option<Instant>) {
+    fn follow(&mut self, now: &RaftStatus, contact: &Contact, quorum_acked_at: Option<Instant>) {
         let known = self.last.map(|last| (last.to, last.term));
         let Some(leader) = now.leader.filter(|leader| known != Some((*leader, now.term))) else {
             return;
@@ -128,7 +130,7 @@ impl Leaders {
         // After a restart, openraft reports the previous leader until a new one is elected.
         let Some(silence) = contact.silence_before(leader, now.is_leader()) else { return };
         let before = known.map(|(before, _)| before);
-        let silence = match quorum_heard {
+        let silence = match quorum_acked_at {
             Some(at) if before == Some(now.id) => at.elapsed(),
             _ => silence,
         };

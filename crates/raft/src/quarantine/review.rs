@@ -1,4 +1,5 @@
-//! The task that stores the quarantine, and asks the voters whether it may end.
+//! The task that persists the quarantine flag, and queries the voters to decide whether the
+//! quarantine may end.
 
 use super::Quarantine;
 use crate::{
@@ -14,15 +15,15 @@ use futures::future::join_all;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::sync::watch;
 
-/// Pause between two rounds of comparisons.
+/// The interval between rounds of log comparisons.
 const PAUSE: Duration = Duration::from_millis(250);
-/// Pause after a failed write of the quarantine, which keeps a full disk from flooding the log with
-/// warnings.
+/// The delay after a failed write of the quarantine flag. It keeps a full disk from flooding the
+/// log with warnings.
 const STORE_RETRY_PAUSE: Duration = Duration::from_secs(5);
-/// The deadline of a comparison.
+/// The timeout of a log comparison request.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The task of every member. It is idle until a leader contradicts the member.
+/// The task that reviews a member's quarantine. It is idle until a leader contradicts the member.
 pub(crate) struct Review {
     pub(crate) quarantine: Arc<Quarantine>,
     pub(crate) log: Arc<dyn LogDevice>,
@@ -57,7 +58,7 @@ impl Review {
         }
     }
 
-    /// Writes the quarantine to disk, and returns whether that succeeded.
+    /// Writes the quarantine flag to disk, and returns whether that succeeded.
     async fn store(&self, is_active: bool) -> bool {
         let log = Arc::clone(&self.log);
         let write = move || log.set_quarantined(is_active);
@@ -77,8 +78,8 @@ impl Review {
         let status = self.status.borrow().clone();
         let request = Bytes::from(encode(&self.quarantine.fingerprint()));
         let voters = status.members.iter().filter(|member| member.voter && member.id != status.id);
-        let asked: Vec<_> = voters.map(|voter| self.ask(voter.id, request.clone())).collect();
-        join_all(asked).await.into_iter().flatten().collect()
+        let queries: Vec<_> = voters.map(|voter| self.ask(voter.id, request.clone())).collect();
+        join_all(queries).await.into_iter().flatten().collect()
     }
 
     async fn ask(&self, voter: NodeId, request: Bytes) -> Option<(NodeId, LogMatch)> {

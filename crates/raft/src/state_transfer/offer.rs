@@ -1,4 +1,5 @@
-//! The leader's side of a transfer: it repeats an offer until the member has pulled the state.
+//! The leader's side of a state transfer: it repeats a snapshot offer until the member has pulled
+//! the state.
 
 use super::{TransferStatus, Transfers, retention::Holds};
 use crate::{
@@ -13,12 +14,14 @@ use openraft::raft::SnapshotResponse;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// Pause between two offers.
+/// The interval between two snapshot offers.
 const OFFER_PAUSE: Duration = Duration::from_millis(200);
-/// The time for a response. A member that installs for longer responds to a later offer.
+/// The timeout of a snapshot offer. A member whose installation takes longer responds to a later
+/// offer.
 const OFFER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Notifies a member that the leader's log does not reach back to it.
+/// Notifies a member that it must pull the state, because the leader has purged entries that it
+/// lacks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Offer {
     pub(crate) vote: Vote,
@@ -33,15 +36,15 @@ pub(crate) struct Offer {
 /// The response to an [`Offer`].
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum OfferResponse {
-    /// The member has the position, or a higher vote.
+    /// The member has reached the offered position, or has a higher vote.
     Done(SnapshotResponse<TypeConfig>),
-    /// The member does not have the position yet.
+    /// The member has not reached the offered position yet.
     Busy(TransferStatus),
 }
 
 impl OfferResponse {
-    /// The form on the wire: the response, then whether the member waits for space. Release 0.2.0
-    /// ignores that flag.
+    /// Returns the wire form: the response, followed by whether the member waits for disk space.
+    /// Release 0.2.0 ignores that flag.
     pub(crate) fn with_flag(self) -> (Self, bool) {
         match self {
             Self::Busy(TransferStatus::WaitsForSpace { percent }) => {
@@ -51,7 +54,7 @@ impl OfferResponse {
         }
     }
 
-    /// Decodes [`Self::with_flag`], or the bare response of release 0.2.0.
+    /// Decodes the wire form of [`Self::with_flag`], or the bare response of release 0.2.0.
     fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
         Ok(match postcard::take_from_bytes(bytes)? {
             (Self::Busy(TransferStatus::Running { percent, .. }), [1, ..]) => {
@@ -62,26 +65,28 @@ impl OfferResponse {
     }
 }
 
-/// Why an offer has ended without success.
+/// The reason why a snapshot offer failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum OfferError {
     #[error(transparent)]
     Transport(#[from] TransportError),
     #[error(transparent)]
     Codec(#[from] CodecError),
-    /// openraft asks the state machine for the position again.
+    /// A log hold or a purge has made the offered position outdated. openraft queries the state
+    /// machine for a new one.
     #[error("the snapshot offer is outdated and will be repeated with the current log position")]
     Outdated,
 }
 
-/// Repeats `offer` until `target` has its position.
+/// Repeats `offer` until `target` has reached the offered position.
 pub(crate) async fn repeat(
     transport: &Transport,
-    (holds, transfers): (&Holds, &Transfers),
+    holds: &Holds,
+    transfers: &Transfers,
     target: NodeId,
     mut offer: Offer,
 ) -> Result<SnapshotResponse<TypeConfig>, OfferError> {
-    let _listed = Listed { transfers, target };
+    let _status_guard = Listed { transfers, target };
     let offered = offer.meta.last_log_id.map(|id| id.index);
     let first_held = holds.lowest().map(|position| position.index);
     loop {
@@ -100,7 +105,7 @@ pub(crate) async fn repeat(
     }
 }
 
-/// Takes a member off the list of transfers when its offer ends.
+/// Removes a member's state transfer status when its offer ends.
 struct Listed<'a> {
     transfers: &'a Transfers,
     target: NodeId,

@@ -21,27 +21,28 @@ use parking_lot::Mutex;
 use std::{fmt, sync::Arc, time::Duration};
 use tokio::sync::{oneshot, watch};
 
-/// The timeout of a request that asks a member to retain its log.
+/// The timeout of a log hold request.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause between two checks that pulled state is still of use.
+/// The interval between checks that delivered state is still usable.
 const DELIVERY_PAUSE: Duration = Duration::from_millis(100);
 
-/// Sends a request to another member's [`Application::serve_transfer`]. It needs no running Raft on
-/// this side.
+/// Sends a state transfer request to the donor's [`Application::serve_transfer`]. It needs no
+/// running Raft on this side.
 pub async fn pull(
     transport: &Transport,
     donor: NodeId,
     request: Bytes,
-    deadline: Duration,
+    request_timeout: Duration,
 ) -> Result<Bytes, TransportError> {
-    transport.request(donor, Plane::Snapshot, PULL, request, deadline).await
+    transport.request(donor, Plane::Snapshot, PULL, request, request_timeout).await
 }
 
 /// Another member's state, verified and on disk but not yet installed.
 pub struct PulledState {
     /// The applied position of the pulled state.
     pub applied: AppliedPosition,
-    /// Replaces the application's state by it, durably. It runs on the thread that applies entries.
+    /// Durably replaces the application's state with the pulled state. It runs on the thread that
+    /// applies entries.
     pub install: Box<dyn FnOnce() -> Result<(), ApplicationError> + Send>,
 }
 
@@ -59,9 +60,9 @@ pub struct StateTransfer(Arc<Shared>);
 struct Shared {
     transport: Transport,
     transfers: Arc<Transfers>,
-    /// An offer that is not repeated for this long is void.
+    /// The time after which an offer expires unless it is repeated.
     offer_lifetime: Duration,
-    /// The last offer, unless it was answered with success.
+    /// The leader's last offer, until this member has responded to it with success.
     need: watch::Sender<Option<Need>>,
     ready: Mutex<Option<PulledState>>,
 }
@@ -79,55 +80,63 @@ impl StateTransfer {
         transfers: Arc<Transfers>,
         offer_lifetime: Duration,
     ) -> Self {
-        let need = watch::Sender::new(None);
+        let pending_offer = watch::Sender::new(None);
         let ready = Mutex::default();
-        Self(Arc::new(Shared { transport, transfers, offer_lifetime, need, ready }))
+        Self(Arc::new(Shared { transport, transfers, offer_lifetime, need: pending_offer, ready }))
     }
 
-    /// Completes when [`Self::is_needed`] holds.
+    /// Waits until a leader needs this member to pull the state.
     pub async fn needed(&self) {
-        let mut need = self.0.need.subscribe();
+        let mut pending_offer = self.0.need.subscribe();
         while !self.is_needed() {
-            need.changed().await.expect("the sender is part of self");
+            pending_offer.changed().await.expect("the sender is part of self");
         }
     }
 
     /// Whether a leader waits for this member to pull the state.
     pub fn is_needed(&self) -> bool {
-        let is_recent = |need: &Need| need.offered_at.elapsed() < self.0.offer_lifetime;
+        let is_recent =
+            |pending_offer: &Need| pending_offer.offered_at.elapsed() < self.0.offer_lifetime;
         self.0.need.borrow().as_ref().is_some_and(is_recent)
     }
 
-    /// Whether state at this position is needed, and the leader's log still continues it.
+    /// Returns whether state at this position is needed, and the leader's log still has the entries
+    /// after it.
     pub fn is_of_use(&self, position: LogPosition) -> bool {
-        let cut = self.0.need.borrow().as_ref().and_then(|need| need.cut);
+        let cut = self.0.need.borrow().as_ref().and_then(|pending_offer| pending_offer.cut);
         self.is_needed() && cut <= Some(position.index)
     }
 
-    /// The other members, the leader last.
+    /// Returns the members from which the state can be pulled, with the leader last.
     pub fn donors(&self) -> Vec<NodeId> {
-        self.0.need.borrow().as_ref().map(|need| need.donors.clone()).unwrap_or_default()
+        self.0
+            .need
+            .borrow()
+            .as_ref()
+            .map(|pending_offer| pending_offer.donors.clone())
+            .unwrap_or_default()
     }
 
-    /// Asks all members to keep the log behind `position`, since any of them may lead next. The
-    /// hold lapses after
+    /// Requests that all members retain the log after `position`, since any of them may lead next.
+    /// The hold expires after
     /// [`crate::RaftConfig::hold_ms`]: call this about once a second.
     pub async fn hold(&self, position: LogPosition) {
         let payload = Bytes::from(encode(&position));
         let send = |member| {
             self.0.transport.request(member, Plane::Snapshot, HOLD, payload.clone(), HOLD_TIMEOUT)
         };
-        // A member that is down gets the next one.
+        // Failures are ignored: a member that is down receives the next renewal.
         join_all(self.donors().into_iter().map(send)).await;
     }
 
-    /// Publishes the progress, here and on the leader; `None` at the end.
+    /// Publishes the state transfer's progress, locally and on the leader. `None` marks its end.
     pub fn report(&self, status: Option<TransferStatus>) {
         self.0.transfers.set(self.0.transport.identity().node_id, status);
     }
 
-    /// Has the state installed with the next offer that it satisfies. Returns `false` if it was
-    /// dropped instead: the leader's log does not continue it any more, or it is not needed.
+    /// Stages the state for installation with the next offer that it satisfies, and waits for that.
+    /// Returns `false` if it was dropped instead: the leader's log does not continue it any more,
+    /// or it is not needed.
     pub async fn deliver(&self, state: PulledState) -> bool {
         let Some(position) = state.applied.position else { return false };
         let (done, mut installed) = oneshot::channel();
@@ -147,7 +156,7 @@ impl StateTransfer {
                 }
                 Ok(Err(_)) => return false,
                 Err(_) if self.is_of_use(position) => {}
-                // An installation that has begun is waited for.
+                // If the installation has already started, the loop waits for it.
                 Err(_) => *self.0.ready.lock() = None,
             }
         }
@@ -166,8 +175,8 @@ impl StateTransfer {
         }
         let offered = offer.meta.last_log_id.map(|id| id.index);
         let reaches = |applied: &AppliedPosition| applied.position.map(|at| at.index) >= offered;
-        // openraft takes no state from a term after the sender's.
-        let fits = |state: &mut PulledState| {
+        // openraft accepts no snapshot from a term after the sender's.
+        let is_installable = |state: &mut PulledState| {
             reaches(&state.applied) && state.applied.position.is_some_and(|at| at.term <= term)
         };
         let snapshot = if reaches(&application.applied()) {
@@ -176,7 +185,7 @@ impl StateTransfer {
             Snapshot { meta: offer.meta, snapshot: SnapshotData::Position { members: Vec::new() } }
         } else {
             self.note(&offer);
-            let ready = self.0.ready.lock().take_if(fits);
+            let ready = self.0.ready.lock().take_if(is_installable);
             let Some(state) = ready else {
                 return Ok(OfferResponse::Busy(self.status()).with_flag());
             };
@@ -192,9 +201,10 @@ impl StateTransfer {
     }
 
     fn note(&self, offer: &Offer) {
-        let own = node_number(self.0.transport.identity().node_id);
+        let local_number = node_number(self.0.transport.identity().node_id);
         let mut donors = Vec::new();
-        for (id, address) in offer.members.iter().filter(|(id, _)| node_number(*id) != own) {
+        for (id, address) in offer.members.iter().filter(|(id, _)| node_number(*id) != local_number)
+        {
             self.0.transport.set_address(*id, address);
             donors.push(*id);
         }

@@ -1,8 +1,8 @@
 //! Log compaction: purges entries that the application has persisted, but retains those that other
 //! members still need.
 //!
-//! **Invariant:** the log is cut only up to [`Application::persisted`], so it always reaches back
-//! to the database.
+//! **Invariant:** the log is purged only up to [`Application::persisted`], so it always reaches
+//! back to the database.
 
 use crate::{
     Application, LogDevice, RaftConfig,
@@ -30,7 +30,7 @@ pub(crate) struct Holds {
 #[derive(Debug, Default)]
 struct HoldState {
     holds: BTreeMap<NodeId, (LogPosition, Instant)>,
-    /// The last entry that is dropped, or about to be.
+    /// The index of the last entry that is purged, or about to be.
     cut: Option<u64>,
 }
 
@@ -39,17 +39,17 @@ impl Holds {
         Self { lifetime, state: Mutex::default() }
     }
 
-    /// Sets the hold of a member.
+    /// Sets or renews a member's log hold.
     pub(crate) fn renew(&self, member: NodeId, position: LogPosition) {
         self.state.lock().holds.insert(member, (position, Instant::now()));
     }
 
-    /// The last entry that is dropped, or about to be.
+    /// Returns the index of the last entry that is purged, or about to be.
     pub(crate) fn cut(&self) -> Option<u64> {
         self.state.lock().cut
     }
 
-    /// The lowest held position that the log still continues.
+    /// Returns the lowest held position whose following entries are still in the log.
     pub(crate) fn lowest(&self) -> Option<LogPosition> {
         self.state.lock().lowest(self.lifetime)
     }
@@ -63,31 +63,31 @@ impl HoldState {
     }
 }
 
-/// The inputs of a compaction decision. Each is an entry index; a cut purges that entry and all
+/// The inputs of a compaction decision. Each is an entry index; a purge drops that entry and all
 /// before it.
 #[derive(Clone, Copy, Debug, Default)]
 struct Marks {
     cut: Option<u64>,
     persisted: u64,
-    /// The cut required by the size limit.
+    /// The purge index that the log's size limit requires.
     oversize: Option<u64>,
-    /// The lowest position of a hold or of a follower.
+    /// The lowest index among the log holds and the followers' matched entries.
     needed: Option<u64>,
-    /// The cut that is forced regardless of holds, because the disk would otherwise fill.
+    /// The purge index that is forced regardless of holds, because the disk would otherwise fill.
     forced: Option<u64>,
 }
 
-/// The next cut, if one is due.
-fn next_cut(config: &RaftConfig, marks: Marks) -> Option<u64> {
-    let length = (marks.persisted + 1).saturating_sub(marks.cut.map_or(0, |cut| cut + 1));
+/// Returns the index up to which the log should be purged next, if a compaction is due.
+fn next_cut(config: &RaftConfig, inputs: Marks) -> Option<u64> {
+    let length = (inputs.persisted + 1).saturating_sub(inputs.cut.map_or(0, |cut| cut + 1));
     let is_long = length >= config.snapshot_entry_interval.saturating_add(config.log_entries_kept);
-    let by_count = marks.persisted.checked_sub(config.log_entries_kept).filter(|_| is_long);
-    let wanted = by_count.max(marks.oversize).max(config.has_unlogged_state.then_some(0))?;
-    let allowed = marks.needed.map_or(u64::MAX, |needed| needed.max(marks.forced.unwrap_or(0)));
-    Some(wanted.min(allowed).min(marks.persisted)).filter(|cut| Some(*cut) > marks.cut)
+    let by_count = inputs.persisted.checked_sub(config.log_entries_kept).filter(|_| is_long);
+    let wanted = by_count.max(inputs.oversize).max(config.has_unlogged_state.then_some(0))?;
+    let allowed = inputs.needed.map_or(u64::MAX, |needed| needed.max(inputs.forced.unwrap_or(0)));
+    Some(wanted.min(allowed).min(inputs.persisted)).filter(|cut| Some(*cut) > inputs.cut)
 }
 
-/// The task that cuts the log.
+/// The task that periodically compacts the log.
 pub(crate) struct Retention {
     pub(crate) raft: Raft<TypeConfig, StateMachine>,
     pub(crate) application: Arc<dyn Application>,
@@ -99,20 +99,20 @@ pub(crate) struct Retention {
 impl Retention {
     /// Runs for as long as it is polled.
     pub(crate) async fn run(self) {
-        let started = Instant::now();
+        let started_at = Instant::now();
         loop {
-            let (purged, is_alone) = {
+            let (purged, is_single_member) = {
                 let metrics = self.raft.metrics();
                 let metrics = metrics.borrow_watched();
-                let is_alone = metrics.membership_config.membership().nodes().count() == 1;
-                (metrics.purged.map(|id| id.index), is_alone)
+                let is_single_member = metrics.membership_config.membership().nodes().count() == 1;
+                (metrics.purged.map(|id| id.index), is_single_member)
             };
             {
-                // Installed state cuts the log, too.
+                // Installing a snapshot purges the log, too.
                 let mut state = self.holds.state.lock();
                 state.cut = state.cut.max(purged);
             }
-            if is_alone || started.elapsed() >= START_GRACE {
+            if is_single_member || started_at.elapsed() >= START_GRACE {
                 self.decide();
             }
             // If Raft has stopped, its status reports why.
@@ -121,24 +121,24 @@ impl Retention {
         }
     }
 
-    /// Moves [`Holds::cut`].
+    /// Advances the purge index ([`Holds::cut`]) if a compaction is due.
     fn decide(&self) {
         let Some(persisted) = self.application.persisted().position else { return };
         let size = self.log.size_bytes();
-        let cut_to_size = |bytes| self.log.start_of_last(bytes)?.checked_sub(1);
+        let purge_index_for_size = |bytes| self.log.start_of_last(bytes)?.checked_sub(1);
         let bytes_max = self.config.log_bytes_max;
         let held_max = self.config.log_held_bytes_max;
-        let oversize = (size > bytes_max).then(|| cut_to_size(bytes_max / 2)).flatten();
-        let forced = (size > held_max).then(|| cut_to_size(held_max)).flatten();
+        let oversize = (size > bytes_max).then(|| purge_index_for_size(bytes_max / 2)).flatten();
+        let forced = (size > held_max).then(|| purge_index_for_size(held_max)).flatten();
         let followers = self.followers();
 
         let mut state = self.holds.state.lock();
         let held = state.lowest(self.holds.lifetime).map(|position| position.index);
         let followers = followers.into_iter().filter(|matched| Some(*matched) >= state.cut);
         let needed = followers.chain(held).min();
-        let marks = Marks { cut: state.cut, persisted: persisted.index, oversize, needed, forced };
+        let inputs = Marks { cut: state.cut, persisted: persisted.index, oversize, needed, forced };
         let unlogged = self.application.has_unlogged_state().then_some(0);
-        let cut = next_cut(&self.config, marks).max(unlogged.filter(|_| state.cut.is_none()));
+        let cut = next_cut(&self.config, inputs).max(unlogged.filter(|_| state.cut.is_none()));
         let Some(cut) = cut else { return };
         state.cut = Some(cut);
         if needed.is_some_and(|needed| needed < cut) {
@@ -150,24 +150,24 @@ impl Retention {
         }
     }
 
-    /// On a leader, the last entries of the followers that were heard within the lifetime of a
-    /// hold.
+    /// Returns the matched index of each follower that has responded within the lifetime of a hold.
+    /// It is empty unless this member leads.
     fn followers(&self) -> Vec<u64> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let (Some(heard), Some(matched)) = (&metrics.heartbeat, &metrics.replication) else {
-            return Vec::new();
-        };
-        let is_heard = |id: &NodeId| {
-            let at = heard.get(id).and_then(|at| at.as_deref());
+        let Some(heartbeats) = &metrics.heartbeat else { return Vec::new() };
+        let Some(matched) = &metrics.replication else { return Vec::new() };
+        let is_responsive = |id: &NodeId| {
+            let at = heartbeats.get(id).and_then(|at| at.as_deref());
             at.is_some_and(|at| openraft::Instant::elapsed(at) < self.holds.lifetime)
         };
-        let followers = matched.iter().filter(|(id, _)| **id != metrics.id && is_heard(id));
+        let followers = matched.iter().filter(|(id, _)| **id != metrics.id && is_responsive(id));
         followers.filter_map(|(_, matched)| matched.map(|id| id.index)).collect()
     }
 
-    /// Has openraft carry out the cut. It purges only behind a snapshot, which here is a mere
-    /// position; if that has not moved in time, the next round purges the rest.
+    /// Triggers openraft's purge up to the purge index. openraft purges only up to its snapshot,
+    /// which here is just a position; if that has not advanced in time, the next round purges the
+    /// rest.
     async fn purge(&self, purged: Option<u64>) -> Result<(), Fatal<TypeConfig>> {
         let Some(cut) = self.holds.cut().filter(|cut| Some(*cut) > purged) else { return Ok(()) };
         self.raft.trigger().snapshot().await?;
@@ -189,7 +189,7 @@ mod tests {
             ..RaftConfig::default()
         };
         let at = |persisted| Marks { cut: Some(1000), persisted, ..Marks::default() };
-        for (marks, expected) in [
+        for (inputs, expected) in [
             (Marks { cut: None, ..at(148) }, None),
             (Marks { cut: None, ..at(149) }, Some(99)),
             (at(1149), None),
@@ -201,7 +201,7 @@ mod tests {
             (Marks { needed: Some(1000), forced: Some(1200), ..at(1500) }, Some(1200)),
             (Marks { needed: Some(1490), ..at(1500) }, Some(1450)),
         ] {
-            assert_eq!(next_cut(&config, marks), expected, "{marks:?}");
+            assert_eq!(next_cut(&config, inputs), expected, "{inputs:?}");
         }
         let imported = RaftConfig { has_unlogged_state: true, ..config };
         assert_eq!(next_cut(&imported, Marks { cut: None, ..at(2) }), Some(0));

@@ -1,4 +1,5 @@
-//! Whole clusters over loopback: elect, replicate, lose a leader, catch up, hand over.
+//! Tests of whole clusters over loopback: elections, replication, leader loss, catching up and
+//! leadership transfer.
 
 use super::harness::{Echo, TestNode, applied, cluster, config, item, leader, members};
 use crate::{
@@ -14,7 +15,7 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
-/// Proposes `range` from one node, all on their way at once, and checks the answers.
+/// Proposes the items in `range` concurrently on one node, and checks the responses.
 async fn propose_all(node: &TestNode, range: std::ops::Range<u64>) {
     let mut proposals = Vec::new();
     for n in range.clone() {
@@ -125,7 +126,7 @@ async fn wiped_member_cannot_help_elect_a_leader_that_lacks_entries() {
     let late = nodes.remove(&late).unwrap().crash().await;
     propose_all(&nodes[&first], 10..20).await;
 
-    // The two would be a majority, and one of them has forgotten the last ten.
+    // The lagging and the wiped member would form a majority, and neither has the last ten entries.
     let dead = nodes.remove(&first).unwrap().crash().await;
     let wiped = nodes.remove(&wiped).unwrap().crash().await.without_disk().restart().await;
     for node in [late.restart().await, dead.restart().await] {
@@ -151,23 +152,23 @@ async fn wiped_bootstrap_member_never_leads_while_catching_up() {
         nodes[&1].raft.promote(id, BTreeSet::new()).await.unwrap();
         nodes.insert(id, new);
     }
-    let founder = nodes.remove(&1).unwrap().crash().await.without_disk().restart().await;
+    let initial_member = nodes.remove(&1).unwrap().crash().await.without_disk().restart().await;
     let second = leader(&nodes).await;
-    // Entries of a cluster of one come first.
+    // The log starts with entries of the single-member cluster.
     let lead = &nodes[&second].raft;
-    lead.add_learner(founder.id, founder.member(), BTreeSet::new()).await.unwrap();
+    lead.add_learner(initial_member.id, initial_member.member(), BTreeSet::new()).await.unwrap();
     let last = lead.barrier().await.unwrap();
     let has_all = |status: &RaftStatus| {
         assert!(!matches!(status.role, Role::Leader | Role::Candidate), "{status:?}");
         status.applied_index >= Some(last)
     };
-    founder.until(has_all).await;
-    assert_eq!(founder.application.items(), items(0..500));
-    lead.promote(founder.id, BTreeSet::from([1])).await.unwrap();
+    initial_member.until(has_all).await;
+    assert_eq!(initial_member.application.items(), items(0..500));
+    lead.promote(initial_member.id, BTreeSet::from([1])).await.unwrap();
     let voters = |status: &RaftStatus| {
         status.members.iter().filter(|m| m.voter).map(|m| m.id).collect::<Vec<_>>()
     };
-    founder.until(|status| voters(status) == [2, 3, founder.id]).await;
+    initial_member.until(|status| voters(status) == [2, 3, initial_member.id]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -196,23 +197,25 @@ async fn leader_tracks_which_followers_respond() {
     let mut nodes = cluster(3, config()).await;
     let first = leader(&nodes).await;
     assert!(!nodes[&first].raft.status().borrow().is_cut_off);
-    let alone = nodes.remove(&first).unwrap();
+    let isolated = nodes.remove(&first).unwrap();
     let mut dead = Vec::new();
     let silent = |status: &RaftStatus| -> Vec<NodeId> {
         let silent = status.members.iter().filter(|member| member.answers == Some(false));
         silent.map(|member| member.id).collect()
     };
-    alone.until(|status| silent(status).is_empty()).await;
+    isolated.until(|status| silent(status).is_empty()).await;
     while let Some((_, node)) = nodes.pop_first() {
         dead.push(node.crash().await);
-        alone.until(|status| silent(status).len() == dead.len()).await;
-        assert!(dead.iter().all(|node| silent(&alone.raft.status().borrow()).contains(&node.id)));
+        isolated.until(|status| silent(status).len() == dead.len()).await;
+        assert!(
+            dead.iter().all(|node| silent(&isolated.raft.status().borrow()).contains(&node.id))
+        );
     }
-    alone.until(|status| status.is_cut_off).await;
+    isolated.until(|status| status.is_cut_off).await;
     for node in dead {
         nodes.insert(node.id, node.restart().await);
     }
-    alone.until(|status| !status.is_cut_off).await;
+    isolated.until(|status| !status.is_cut_off).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -220,17 +223,17 @@ async fn follower_detects_loss_of_leader_contact() {
     let mut nodes = cluster(3, config()).await;
     let first = leader(&nodes).await;
     let follower = *nodes.keys().find(|id| **id != first).unwrap();
-    let alone = nodes.remove(&follower).unwrap();
-    alone.until(|status| !status.is_cut_off).await;
+    let isolated = nodes.remove(&follower).unwrap();
+    isolated.until(|status| !status.is_cut_off).await;
     let mut dead = Vec::new();
     while let Some((_, node)) = nodes.pop_first() {
         dead.push(node.crash().await);
     }
-    alone.until(|status| status.is_cut_off).await;
+    isolated.until(|status| status.is_cut_off).await;
     for node in dead {
         nodes.insert(node.id, node.restart().await);
     }
-    alone.until(|status| status.leader.is_some() && !status.is_cut_off).await;
+    isolated.until(|status| status.leader.is_some() && !status.is_cut_off).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -320,7 +323,7 @@ async fn new_member_catches_up_by_state_transfer_and_replaces_a_lost_member() {
     let mut nodes = cluster(3, config.clone()).await;
     let leader_id = leader(&nodes).await;
     propose_all(&nodes[&leader_id], 0..600).await;
-    // The log would be kept for a follower that lags when it is lost.
+    // The log would be retained for a follower that lags when it is lost.
     let has_all = |status: &RaftStatus| status.members.iter().all(|m| m.matched_index >= Some(600));
     nodes[&leader_id].until(has_all).await;
 
@@ -350,7 +353,7 @@ async fn new_member_catches_up_by_state_transfer_and_replaces_a_lost_member() {
         assert_eq!(voters, nodes.keys().copied().collect::<Vec<_>>(), "node {}", node.id);
     }
 
-    // State that was pulled is a start like any other.
+    // A member restarts from pulled state as from any other state.
     let node = nodes.remove(&4).unwrap().crash().await.restart().await;
     node.until(|status| status.applied_index >= Some(last)).await;
     assert_eq!(node.application.items(), items(0..650));
@@ -372,7 +375,7 @@ async fn state_machine_failure_stops_only_the_affected_node() {
     propose_all(&nodes[&second], 11..20).await;
 }
 
-/// A majority whose disks were set back elects a leader that lacks committed entries.
+/// A majority whose disks were rolled back elects a leader that lacks committed entries.
 #[tokio::test(flavor = "multi_thread")]
 async fn leader_with_a_diverged_log_cannot_truncate_committed_entries() {
     let id = |index| LogId::new(CommittedLeaderId::new(100), index);
@@ -399,7 +402,7 @@ async fn leader_with_a_diverged_log_cannot_truncate_committed_entries() {
     }
 }
 
-/// A majority whose disks were set back may elect a second leader in a term.
+/// A majority whose disks were rolled back may elect a second leader in a term.
 #[tokio::test(flavor = "multi_thread")]
 async fn restarted_member_commits_under_a_different_leader_of_the_same_term() {
     let mut nodes = cluster(3, config()).await;
@@ -408,12 +411,12 @@ async fn restarted_member_commits_under_a_different_leader_of_the_same_term() {
     let index = nodes[&first].until(|status| status.applied_index >= Some(4)).await.applied_index;
     applied(&nodes, index.unwrap()).await;
     let mut stopped = Vec::new();
-    // The leader goes last, so that the term stays.
+    // The leader is stopped last, so that the term does not change.
     let leading = nodes.remove(&first);
     for node in nodes.into_values().chain(leading) {
         stopped.push(node.crash().await);
     }
-    // One at a time, so that none is elected.
+    // The members run one at a time, so that none is elected.
     for node in stopped {
         let node = node.restart().await;
         let RaftStatus { term, last_log_index, .. } = node.until(|_| true).await;

@@ -14,12 +14,13 @@ use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 use tempfile::TempDir;
 use tokio::time::timeout;
 
-/// Long enough for two busy cores; nothing waits for all of it unless it fails.
+/// The timeout of waits in tests. It is long enough for two busy cores, and only a failing test
+/// reaches it.
 pub(super) const PATIENCE: Duration = Duration::from_secs(60);
 
 pub(super) const CLUSTER: B256 = B256::repeat_byte(0xc1);
 
-/// The Raft log of a data directory, which is made when there is none.
+/// Opens the Raft log of a data directory, and initialises the directory if necessary.
 pub(super) fn open_log(dir: &Path) -> RaftLog {
     let genesis = r#"{"config":{"chainId":1337,"homesteadBlock":0,"eip150Block":0,"eip155Block":0,
         "eip158Block":0,"byzantiumBlock":0,"constantinopleBlock":0,"petersburgBlock":0,
@@ -33,7 +34,7 @@ pub(super) fn open_log(dir: &Path) -> RaftLog {
             .and_then(|()| Store::open_with(dir, options));
         match opened {
             Ok(store) => return store.raft_log(),
-            // The tasks of the node that just stopped are about to let go of it.
+            // The tasks of the node that just stopped are about to release the lock.
             Err(StorageError::Locked { .. }) => std::thread::yield_now(),
             Err(error) => panic!("{error}"),
         }
@@ -41,7 +42,7 @@ pub(super) fn open_log(dir: &Path) -> RaftLog {
     panic!("the data directory stays locked");
 }
 
-/// Answers the data plane with what it is asked.
+/// Responds to each request with its own payload, and refuses requests of kind 0.
 pub(super) struct Echo;
 
 impl Handler for Echo {
@@ -58,12 +59,12 @@ impl Handler for Echo {
     }
 }
 
-/// Quick, but with room for a loaded machine.
+/// Returns the Raft configuration of tests, whose timers are short but tolerate a loaded machine.
 pub(super) fn config() -> RaftConfig {
     RaftConfig { snapshot_entry_interval: 100_000, ..RaftConfig::default() }
 }
 
-/// One member and what it leaves behind when it stops.
+/// A running member, with the data directory and the application state that survive its crash.
 pub(super) struct TestNode {
     pub(super) id: NodeId,
     pub(super) address: String,
@@ -134,10 +135,10 @@ impl TestNode {
         Member { raft_addr: self.address.clone(), rpc_addr: format!("rpc-of-{}", self.id) }
     }
 
-    /// Waits until the status is as wished for.
-    pub(super) async fn until(&self, wish: impl FnMut(&RaftStatus) -> bool) -> RaftStatus {
+    /// Waits until the status satisfies `condition`, and returns it.
+    pub(super) async fn until(&self, condition: impl FnMut(&RaftStatus) -> bool) -> RaftStatus {
         let mut status = self.raft.status();
-        let reached = timeout(PATIENCE, status.wait_for(wish)).await;
+        let reached = timeout(PATIENCE, status.wait_for(condition)).await;
         let reached = reached.map(|status| status.expect("the node runs").clone());
         reached.unwrap_or_else(|_| panic!("not reached, it is {:?}", self.raft.status().borrow()))
     }
@@ -160,7 +161,7 @@ impl StoppedNode {
         Self { id, application, dir: tempfile::tempdir().unwrap(), ..self }
     }
 
-    /// Makes it the only member and returns the state of its log before.
+    /// Forces a cluster of only this member, and returns the summary of its log before the change.
     pub(super) fn go_alone(&self) -> Survivor {
         let log = open_log(self.dir.path());
         let applied = self.application.applied();
@@ -176,7 +177,7 @@ impl StoppedNode {
     }
 }
 
-/// `count` members that form a cluster.
+/// Starts `count` members and bootstraps a cluster of them.
 pub(super) async fn cluster(count: u64, config: RaftConfig) -> BTreeMap<NodeId, TestNode> {
     let mut nodes = BTreeMap::new();
     for id in 1..=count {
@@ -191,14 +192,14 @@ pub(super) fn members(nodes: &BTreeMap<NodeId, TestNode>) -> BTreeMap<NodeId, Me
     nodes.values().map(|node| (node.id, node.member())).collect()
 }
 
-/// Waits until all of them agree on a leader, which is ready to lead.
+/// Waits until all nodes agree on a leader that has passed a read barrier, and returns its id.
 pub(super) async fn leader(nodes: &BTreeMap<NodeId, TestNode>) -> NodeId {
     timeout(PATIENCE, async {
         loop {
             let first = nodes.values().next().unwrap();
             let leader = first.until(|status| status.leader.is_some()).await.leader.unwrap();
             let Some(node) = nodes.get(&leader) else {
-                // A dead one, not yet missed.
+                // The reported leader has crashed, and this node has not noticed yet.
                 first.until(|status| status.leader != Some(leader)).await;
                 continue;
             };
@@ -216,7 +217,7 @@ pub(super) async fn leader(nodes: &BTreeMap<NodeId, TestNode>) -> NodeId {
     .expect("a leader is elected")
 }
 
-/// Waits until all of them have applied `index`.
+/// Waits until all nodes have applied `index`.
 pub(super) async fn applied(nodes: &BTreeMap<NodeId, TestNode>, index: u64) {
     for node in nodes.values() {
         node.until(|status| status.applied_index >= Some(index)).await;

@@ -8,7 +8,7 @@ use tokio::{
     net::TcpStream,
 };
 
-/// A hello as [`crate::transport`] describes it.
+/// Encodes a handshake hello independently of [`crate::transport`].
 fn hello(magic: &[u8; 8], version: u16, cluster: [u8; 32], node: u64, plane: u8) -> Vec<u8> {
     let mut out = magic.to_vec();
     out.extend(version.to_be_bytes());
@@ -23,10 +23,10 @@ async fn send(node: &TestNode, bytes: &[u8]) -> Vec<u8> {
     let mut stream = TcpStream::connect(&node.address).await.unwrap();
     // The node may close before it has read everything.
     let _ = stream.write_all(bytes).await;
-    let mut answer = Vec::new();
-    // A reset is a way to close, too.
-    let _ = stream.read_to_end(&mut answer).await;
-    answer
+    let mut response = Vec::new();
+    // A connection reset also counts as closing.
+    let _ = stream.read_to_end(&mut response).await;
+    response
 }
 
 const MAGIC: &[u8; 8] = b"BLKRAFT\n";
@@ -40,7 +40,7 @@ async fn node_survives_garbage_unknown_peers_and_oversized_frames() {
     assert_eq!(send(node, b"GET / HTTP/1.1\r\n\r\n").await, [0u8; 0]);
     assert_eq!(send(node, &[0xff; 4096]).await, [0u8; 0]);
 
-    let verdict = |answer: Vec<u8>| (answer.len(), answer.last().copied());
+    let verdict = |response: Vec<u8>| (response.len(), response.last().copied());
     let other_version = hello(MAGIC, PROTOCOL_VERSION + 1, CLUSTER.0, 9, 4);
     assert_eq!(verdict(send(node, &other_version).await), (52, Some(2)));
     let other_cluster = hello(MAGIC, PROTOCOL_VERSION, [0; 32], 9, 4);
@@ -61,8 +61,8 @@ async fn node_survives_garbage_unknown_peers_and_oversized_frames() {
     for plane in [1, 2, 3] {
         let mut stream = TcpStream::connect(&node.address).await.unwrap();
         stream.write_all(&hello(MAGIC, PROTOCOL_VERSION, CLUSTER.0, 9, plane)).await.unwrap();
-        let mut answer = vec![0; 52];
-        stream.read_exact(&mut answer).await.unwrap();
+        let mut response = vec![0; 52];
+        stream.read_exact(&mut response).await.unwrap();
         for kind in 0..8u8 {
             let mut frame = 15u32.to_be_bytes().to_vec();
             frame.extend(u64::from(kind).to_be_bytes());
@@ -70,9 +70,9 @@ async fn node_survives_garbage_unknown_peers_and_oversized_frames() {
             frame.extend([0xff; 6]);
             stream.write_all(&frame).await.unwrap();
             let length = stream.read_u32().await.unwrap();
-            let mut answer = vec![0; length as usize];
-            stream.read_exact(&mut answer).await.unwrap();
-            assert_eq!((answer[7], answer[8]), (kind, 1), "plane {plane}: {answer:?}");
+            let mut response = vec![0; length as usize];
+            stream.read_exact(&mut response).await.unwrap();
+            assert_eq!((response[7], response[8]), (kind, 1), "plane {plane}: {response:?}");
         }
     }
 

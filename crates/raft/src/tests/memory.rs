@@ -26,17 +26,18 @@ pub(super) struct State {
     pub(super) items: Vec<Bytes>,
 }
 
-/// Keeps all entries in order. Writes behind, like the real one: a restart goes back a little.
+/// An in-memory state machine that stores all entries in order. Like the real one, it persists with
+/// a delay, so a restart loses the last few entries.
 #[derive(Debug)]
 pub(super) struct MemoryApplication {
     live: Mutex<State>,
     disk: Arc<Mutex<State>>,
-    /// States installed since the start.
+    /// The number of pulled states installed since startup.
     pub(super) installed: AtomicU64,
-    /// The next apply fails.
+    /// Whether applying entries fails.
     pub(super) broken: AtomicBool,
-    /// openraft's suite applies entries with gaps, which the contract rules out otherwise, and
-    /// expects them on disk at once.
+    /// Whether entries may have gaps and are persisted at once. openraft's suite needs both,
+    /// although the contract rules out gaps.
     gaps: bool,
 }
 
@@ -51,7 +52,8 @@ impl MemoryApplication {
 
     fn over(disk: Arc<Mutex<State>>) -> Self {
         let live = Mutex::new(disk.lock().clone());
-        let (installed, broken) = Default::default();
+        let installed = AtomicU64::default();
+        let broken = AtomicBool::default();
         Self { live, disk, installed, broken, gaps: false }
     }
 
@@ -132,7 +134,7 @@ impl Application for MemoryApplication {
     }
 }
 
-/// A log in memory that notes each write, can be held up, and can fail.
+/// An in-memory log device that records each write, and can block or fail writes.
 #[derive(Debug, Default)]
 pub(crate) struct MemoryLog {
     records: Mutex<Vec<LogRecord>>,
@@ -144,20 +146,21 @@ pub(crate) struct MemoryLog {
     pub(super) writes: Mutex<Vec<String>>,
     held: Mutex<bool>,
     released: Condvar,
-    /// The next append fails.
+    /// Whether appends fail.
     pub(super) broken: AtomicBool,
     /// The number of writes that find the disk full.
     pub(super) full_count: AtomicU64,
-    /// Writes wait for no disk.
+    /// Whether the device reports that its writes do not wait for a disk.
     is_volatile: bool,
 }
 
-/// [`LogDevice::size_bytes`] of these records.
+/// Returns the total size of these records, for [`LogDevice::size_bytes`].
 pub(super) fn size_bytes(records: &[LogRecord]) -> u64 {
     records.iter().map(|record| record.bytes.len() as u64).sum()
 }
 
-/// [`LogDevice::start_of_last`] of these records.
+/// Returns the first index of the longest suffix that fits into `bytes`, for
+/// [`LogDevice::start_of_last`].
 pub(super) fn start_of_last(records: &[LogRecord], bytes: u64) -> Option<u64> {
     let mut total = 0;
     let fitting = records.iter().rev().take_while(|record| {
@@ -172,7 +175,7 @@ impl MemoryLog {
         Self { is_volatile: true, ..Self::default() }
     }
 
-    /// Writes wait from now on until [`Self::release`].
+    /// Blocks all writes until [`Self::release`].
     pub(super) fn hold(&self) {
         *self.held.lock() = true;
     }

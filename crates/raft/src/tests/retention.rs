@@ -1,4 +1,4 @@
-//! The bound of the log in bytes.
+//! Tests of log compaction by size.
 
 use super::harness::{cluster, config, leader};
 use crate::RaftConfig;

@@ -54,13 +54,13 @@ pub(crate) fn spawn_worker<J: Send + 'static>(
         return system::spawn_worker(tasks, jobs, step);
     }
     let activity = Activity::default();
-    let own = activity.clone();
+    let worker_activity = activity.clone();
     let worker = disk::next_worker();
     executor::spawn(async move {
         while let Some(job) = jobs.recv().await {
-            own.toggle();
+            worker_activity.toggle();
             sleep(disk::latency().max(disk::hang_of(worker))).await;
-            own.toggle();
+            worker_activity.toggle();
             if step(job, &mut jobs).is_break() {
                 return;
             }
@@ -69,7 +69,8 @@ pub(crate) fn spawn_worker<J: Send + 'static>(
     activity
 }
 
-/// openraft's tasks, timers and randomness. tokio's channels need no runtime, and stay.
+/// openraft's async runtime in tests, with simulated tasks, timers and randomness. It uses tokio's
+/// channels, which need no runtime.
 #[derive(Debug)]
 pub(crate) struct Runtime(system::Runtime);
 

@@ -16,7 +16,7 @@ use rcgen::{
 use std::{fs, path::Path, sync::Arc};
 use tempfile::TempDir;
 
-/// An authority that writes certificates into a folder.
+/// A certificate authority that writes its certificates into a temporary directory.
 struct Authority {
     dir: TempDir,
     issuer: Issuer<'static, KeyPair>,
@@ -32,7 +32,7 @@ impl Authority {
         Self { dir, issuer: Issuer::new(params, key) }
     }
 
-    /// Writes a certificate for `name` that holds, or has expired.
+    /// Writes a valid or an expired certificate for `name`.
     fn certify(&self, file: &str, name: &str, is_valid: bool) {
         self.certify_with(file, name, |params| {
             params.not_after = date_time_ymd(if is_valid { 2200 } else { 2001 }, 1, 1);
@@ -86,32 +86,32 @@ async fn ask(first: Security, second: Security) -> Result<Bytes, TransportError>
     let listener = Transport::bind("127.0.0.1:0").await.unwrap();
     let address = server.serve(listener, Arc::new(Echo)).unwrap().to_string();
     client.set_address(1, &address);
-    let answer = client.request(1, Plane::Data, 1, Bytes::from("hello"), PATIENCE).await;
+    let response = client.request(1, Plane::Data, 1, Bytes::from("hello"), PATIENCE).await;
     spawner.stop.cancel();
     other.stop.cancel();
-    answer
+    response
 }
 
-fn refusal(answer: Result<Bytes, TransportError>) -> String {
-    answer.expect_err("refused").to_string()
+fn refusal(response: Result<Bytes, TransportError>) -> String {
+    response.expect_err("refused").to_string()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_with_certificates_from_the_same_ca_connect() {
     let authority = Authority::new();
-    let answer = ask(authority.security(1), authority.security(2)).await;
-    assert_eq!(answer, Ok(Bytes::from("hello")));
+    let response = ask(authority.security(1), authority.security(2)).await;
+    assert_eq!(response, Ok(Bytes::from("hello")));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn member_without_a_certificate_is_rejected_with_a_reason() {
     let authority = Authority::new();
-    let answer = ask(authority.security(1), Security::default()).await;
+    let response = ask(authority.security(1), Security::default()).await;
     let rejection = Rejection::Refused(8);
-    assert_eq!(answer, Err(TransportError::Rejected { peer: 1, rejection }));
-    let answer = ask(Security::default(), authority.security(2)).await;
+    assert_eq!(response, Err(TransportError::Rejected { peer: 1, rejection }));
+    let response = ask(Security::default(), authority.security(2)).await;
     assert_eq!(
-        refusal(answer),
+        refusal(response),
         "node 1 is unreachable: the peer closed the connection during the TLS handshake: it is shutting down or has no certificate"
     );
 }
@@ -133,26 +133,32 @@ async fn members_connect_at_every_stage_of_a_tls_rollout() {
 async fn invalid_certificates_are_rejected_with_a_reason() {
     let authority = Authority::new();
     let foreign = Authority::new();
-    let of = |name, is_valid| {
+    let security_with = |name, is_valid| {
         let file = format!("wrong-{name}-{is_valid}");
         authority.certify(&file, name, is_valid);
         Security::with_certificates(authority.options(&file)).unwrap()
     };
     for (security, reason) in [
         (foreign.security(2), "the peer's certificate is not of this cluster's authority"),
-        (of("node-2", false), "by the peer's clock it has expired or is not valid yet"),
-        (of("node-3", true), "the peer says that this node's certificate is another member's"),
+        (security_with("node-2", false), "by the peer's clock it has expired or is not valid yet"),
+        (
+            security_with("node-3", true),
+            "the peer says that this node's certificate is another member's",
+        ),
     ] {
-        let said = refusal(ask(authority.security(1), security).await);
-        assert!(said.ends_with(reason), "{reason}: {said}");
+        let message = refusal(ask(authority.security(1), security).await);
+        assert!(message.ends_with(reason), "{reason}: {message}");
     }
     for (security, reason) in [
         (foreign.security(1), "the peer's certificate is not of this cluster's authority"),
-        (of("node-1", false), "the peer's certificate has expired on Jan  1 00:00:00 2001 +00:00"),
-        (of("node-3", true), "the peer's certificate was not issued for `node-1`"),
+        (
+            security_with("node-1", false),
+            "the peer's certificate has expired on Jan  1 00:00:00 2001 +00:00",
+        ),
+        (security_with("node-3", true), "the peer's certificate was not issued for `node-1`"),
     ] {
-        let said = refusal(ask(security, authority.security(2)).await);
-        assert!(said.ends_with(reason), "{reason}: {said}");
+        let message = refusal(ask(security, authority.security(2)).await);
+        assert!(message.ends_with(reason), "{reason}: {message}");
     }
 }
 
@@ -180,18 +186,18 @@ async fn renewed_certificate_that_peers_would_reject_is_not_loaded() {
     let first = authority.security(1);
     let second = authority.security(2);
     foreign.security(2);
-    let own =
+    let reissue =
         |change: fn(&mut CertificateParams)| authority.certify_with("node-2", "node-2", change);
     let cert = authority.options("node-2").cert;
     let renewals: [(&dyn Fn(), &str); 9] = [
-        (&|| own(|p| p.not_after = date_time_ymd(2001, 1, 1)), "has expired on Jan  1"),
-        (&|| own(|p| p.not_before = date_time_ymd(2200, 1, 1)), "is not valid before Jan  1"),
+        (&|| reissue(|p| p.not_after = date_time_ymd(2001, 1, 1)), "has expired on Jan  1"),
+        (&|| reissue(|p| p.not_before = date_time_ymd(2200, 1, 1)), "is not valid before Jan  1"),
         (
-            &|| own(|p| p.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth]),
+            &|| reissue(|p| p.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth]),
             "lacks a usage",
         ),
         (
-            &|| own(|p| p.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth]),
+            &|| reissue(|p| p.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth]),
             "lacks a usage",
         ),
         (&|| authority.certify("node-2", "node-3", true), "was not issued for `node-2`"),
@@ -202,8 +208,8 @@ async fn renewed_certificate_that_peers_would_reject_is_not_loaded() {
     ];
     for (renew, reason) in renewals {
         renew();
-        let said = second.renew(2).unwrap_err();
-        assert!(said.contains(reason) && said.contains("node-2.pem"), "{reason}: {said}");
+        let message = second.renew(2).unwrap_err();
+        assert!(message.contains(reason) && message.contains("node-2.pem"), "{reason}: {message}");
         assert_eq!(ask(first.clone(), second.clone()).await, Ok(Bytes::from("hello")), "{reason}");
     }
 }
@@ -216,7 +222,7 @@ async fn members_connect_at_every_stage_of_ca_rotation() {
     let ca =
         |authority: &Authority| fs::read_to_string(authority.dir.path().join("ca.pem")).unwrap();
     let steps: [&dyn Fn(); 3] = [
-        // As an editor saves them, and `cat` joins them.
+        // Both CAs with a byte-order mark each, as if saved by an editor and joined with `cat`.
         &|| {
             fs::write(
                 old.dir.path().join("ca.pem"),
@@ -260,8 +266,8 @@ fn invalid_handshake_preamble_is_diagnosed() {
         (*b"HTTP/1.1", "it speaks HTTP"),
         (*b"SSH-\x1b[2J", r#"it opened with "SSH-\x1b[2J""#),
     ] {
-        let said = Rejection::Magic { got }.to_string();
-        assert!(said.contains(cause), "{said}");
+        let message = Rejection::Magic { got }.to_string();
+        assert!(message.contains(cause), "{message}");
     }
 }
 

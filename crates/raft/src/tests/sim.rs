@@ -1,8 +1,8 @@
 //! This crate and openraft in a simulator: whole clusters on one thread, from one seed. See
 //! `docs/internals/simulators.md`.
 //!
-//! [`executor`], [`network`] and [`disk`] stand behind `crate::runtime`. Their state is local to
-//! the thread, and each run has a new one. [`faults`] is the schedule, [`history`] has the
+//! [`executor`], [`network`] and [`disk`] implement `crate::runtime`. Their state is thread-local,
+//! and each run has its own thread. [`faults`] is the random fault schedule, [`history`] has the
 //! invariants.
 
 mod application;
@@ -27,24 +27,24 @@ use std::{
     cell::Cell, collections::BTreeMap, ops::RangeInclusive, panic::catch_unwind, rc::Rc, thread,
 };
 
-/// The number of a machine.
+/// The node number of a simulated machine.
 type Host = u64;
 
 const HOSTS: RangeInclusive<Host> = 1..=5;
 
-/// A bug in what surrounds the crate.
+/// A bug that is planted in the code around this crate, and that the simulator must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mutant {
     /// A machine that lost its log comes back under its old id and votes.
     OldIdWithoutLog,
     /// A machine that lost its log comes back under its old id. It waits for the log before it
-    /// votes, but leads at once when it comes to entries of a cluster in which it was alone.
+    /// votes, but leads as soon as it applies entries of its former single-member cluster.
     OldIdLeadsInReplay,
     /// Log entries count as durable before they are synced.
     TailLostAfterAck,
-    /// A leader answers reads without a barrier.
+    /// A leader serves reads without a read barrier.
     NoBarrier,
-    /// Members cut their logs whatever a transfer holds.
+    /// Members purge their logs regardless of a state transfer's log hold.
     HoldsIgnored,
     /// A member does not compare its log with its database, so a shortened log keeps its id.
     ShortenedLogKeepsId,
@@ -52,7 +52,7 @@ enum Mutant {
     ContradictionSpliced,
 }
 
-/// The result of a seed.
+/// The result of one simulation run.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Outcome {
     /// The first invariant that was violated, and how.
@@ -63,7 +63,7 @@ struct Outcome {
     counts: BTreeMap<&'static str, u64>,
 }
 
-/// Plays `scenario` until it ends or an invariant is violated.
+/// Simulates `scenario` until it ends or an invariant is violated.
 fn run<F: Future<Output = ()> + 'static>(
     seed: u64,
     scenario: impl FnOnce() -> F + Send,

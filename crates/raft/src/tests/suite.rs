@@ -38,8 +38,8 @@ impl StoreBuilder<TypeConfig, LogStore, Pulling, TempDir> for Builder {
     }
 }
 
-/// The state machine, with the step between an offer and its installation that the suite does not
-/// know: the pull.
+/// Wraps the state machine to pull the state before each snapshot installation, a step that
+/// openraft's suite does not know.
 struct Pulling(StateMachine, Arc<MemoryApplication>);
 
 impl RaftStateMachine<TypeConfig> for Pulling {

@@ -28,7 +28,7 @@ async fn ask(transport: &Transport, peer: NodeId, text: &str) -> Result<Bytes, T
     transport.request(peer, Plane::Data, 1, payload, PATIENCE).await
 }
 
-/// Answers a request when the test lets it.
+/// Echoes requests, but responds to the payload `slow` only when the test adds a permit.
 struct Gate(Arc<Semaphore>);
 
 impl Handler for Gate {
@@ -93,20 +93,26 @@ async fn transport_failures_have_distinct_errors() {
     let refused = client.request(1, Plane::Data, 0, Bytes::new(), PATIENCE).await;
     assert_eq!(refused, Err(TransportError::Refused { peer: 1, message: "no".to_owned() }));
 
-    // Another node answers at the address.
+    // Another node listens at the address.
     client.set_address(7, &echo);
     let rejection = Rejection::Node { got: 1, expected: 7 };
     assert_eq!(ask(&client, 7, "x").await, Err(TransportError::Rejected { peer: 7, rejection }));
 
-    let (stranger, _spawner) = transport(B256::ZERO, 2);
-    stranger.set_address(1, &echo);
+    let (foreign_node, _spawner) = transport(B256::ZERO, 2);
+    foreign_node.set_address(1, &echo);
     let rejection = Rejection::Cluster { got: CLUSTER, expected: B256::ZERO };
-    assert_eq!(ask(&stranger, 1, "x").await, Err(TransportError::Rejected { peer: 1, rejection }));
+    assert_eq!(
+        ask(&foreign_node, 1, "x").await,
+        Err(TransportError::Rejected { peer: 1, rejection })
+    );
 
-    let (twin, _spawner) = transport(CLUSTER, 1);
-    twin.set_address(1, &echo);
+    let (duplicate_node, _spawner) = transport(CLUSTER, 1);
+    duplicate_node.set_address(1, &echo);
     let rejection = Rejection::SameNode(1);
-    assert_eq!(ask(&twin, 1, "x").await, Err(TransportError::Rejected { peer: 1, rejection }));
+    assert_eq!(
+        ask(&duplicate_node, 1, "x").await,
+        Err(TransportError::Rejected { peer: 1, rejection })
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

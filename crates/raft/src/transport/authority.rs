@@ -112,7 +112,7 @@ pub(super) fn describe_certificate(error: &CertificateError) -> String {
     }
 }
 
-/// The reason for which TLS failed; `None` for an error of the connection itself.
+/// Describes why TLS failed. Returns `None` for an error of the underlying connection.
 pub(super) fn describe_tls(error: &io::Error) -> Option<String> {
     let refusal = |cause| format!("the peer refuses this node's certificate: {cause}");
     Some(match error.get_ref()?.downcast_ref::<Error>()? {

@@ -1,20 +1,19 @@
 //! The transport's client API for sending requests to other members.
 
 use super::{
-    Handler, Plane, Rejection, Spawner,
+    Handler, Plane, Rejection, Spawner, TransportConfig, TransportError,
     frame::PAYLOAD_BYTES_MAX,
-    hello::{self, HandshakeError},
+    handshake_error::HandshakeError,
+    hello,
     link::{self, Request},
     outages::Outages,
-    resolver::Resolver,
-    secure::Security,
     server::{self, Callers},
 };
 use crate::{
     metric,
     runtime::{self, Instant, TcpListener, timeout, timeout_at},
 };
-use blockraft_primitives::{NodeId, limits, node_number};
+use blockraft_primitives::{NodeId, node_number};
 use blockraft_storage::Identity;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -30,101 +29,7 @@ use tokio::sync::{broadcast, mpsc, oneshot};
 /// The maximum number of requests queued on one link.
 const LINK_QUEUE_LEN_MAX: usize = 1024;
 
-/// Security, deadlines and limits of the transport.
-#[derive(Clone, Debug)]
-pub struct TransportConfig {
-    /// The TLS configuration.
-    pub security: Security,
-    /// The resolver for host names.
-    pub resolver: Resolver,
-    /// The timeout for connecting and exchanging hellos, on either side. The first lookup of a name
-    /// may take as long again.
-    pub handshake_timeout: Duration,
-    /// The pause after the first failed attempt to connect; doubles with each further one.
-    pub backoff_min: Duration,
-    /// The maximum pause between connection attempts.
-    pub backoff_max: Duration,
-    /// A connection is closed if a request times out after the peer has been silent for this long.
-    pub silence_max: Duration,
-    /// The maximum number of inbound connections.
-    pub connection_count_max: usize,
-    /// The maximum number of concurrent requests on one connection; further ones are not read yet.
-    pub request_count_max: usize,
-}
-
-impl Default for TransportConfig {
-    fn default() -> Self {
-        Self {
-            security: Security::default(),
-            resolver: Resolver::default(),
-            handshake_timeout: Duration::from_secs(3),
-            backoff_min: Duration::from_millis(25),
-            backoff_max: Duration::from_secs(1),
-            silence_max: Duration::from_secs(2),
-            connection_count_max: limits::PEER_CONNECTION_COUNT_MAX,
-            request_count_max: 1024,
-        }
-    }
-}
-
-/// The reason why a request got no response.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum TransportError {
-    /// No address is known for the node.
-    #[error("no address is known for node {}", node_number(*.0))]
-    UnknownPeer(NodeId),
-    /// The connection failed, or an attempt just did. Nothing was sent.
-    #[error("node {} is unreachable: {reason}", node_number(*peer))]
-    Unreachable {
-        /// The other node.
-        peer: NodeId,
-        /// The operating system's error message.
-        reason: String,
-    },
-    /// The handshake was rejected. Nothing was sent.
-    #[error("no connection to node {}: {rejection}", node_number(*peer))]
-    Rejected {
-        /// The other node.
-        peer: NodeId,
-        /// The reason for the rejection.
-        rejection: Rejection,
-    },
-    /// The request timed out; it may have been executed.
-    #[error("node {} did not answer within {after:?}", node_number(*peer))]
-    Timeout {
-        /// The other node.
-        peer: NodeId,
-        /// The elapsed timeout.
-        after: Duration,
-    },
-    /// The connection broke before the response; the request may have been executed.
-    #[error("the connection to node {} broke before it answered", node_number(*peer))]
-    Disconnected {
-        /// The other node.
-        peer: NodeId,
-    },
-    /// The other node's handler refused.
-    #[error("node {} refused: {message}", node_number(*peer))]
-    Refused {
-        /// The other node.
-        peer: NodeId,
-        /// The handler's error message.
-        message: String,
-    },
-    /// The payload exceeds the frame limit. Nothing was sent.
-    #[error("request of {got} bytes, at most {max} fit into a frame")]
-    TooLong {
-        /// The payload's length.
-        got: usize,
-        /// The limit.
-        max: usize,
-    },
-    /// The node is stopping.
-    #[error("the transport has stopped")]
-    Stopped,
-}
-
-/// The transport of one node; cheap to clone.
+/// Sends requests to other members and serves theirs, over framed TCP; cheap to clone.
 #[derive(Clone)]
 pub struct Transport {
     inner: Arc<TransportState>,
@@ -148,11 +53,11 @@ struct Peers {
     /// Fallback addresses that the operator configured, by node number.
     hints: BTreeMap<u64, String>,
     links: BTreeMap<(NodeId, Plane), Link>,
-    /// See [`Transport::set_excluded`].
+    /// The members that get no Raft traffic. See [`Transport::set_excluded`].
     excluded: BTreeSet<NodeId>,
 }
 
-/// A handle to a link's task.
+/// A handle to the task of an outbound link.
 #[derive(Clone)]
 struct Link {
     addresses: Vec<String>,
@@ -162,7 +67,7 @@ struct Link {
 impl Peers {
     /// Returns the addresses to dial: the membership's first, then the hint. The hint helps if
     /// machines were moved while none was running; the handshake verifies that the right node
-    /// answers.
+    /// responds.
     fn addresses_of(&self, peer: NodeId) -> Vec<String> {
         let known = self.addresses.get(&peer);
         let hint = self.hints.get(&node_number(peer)).filter(|hint| known != Some(*hint));
@@ -193,7 +98,7 @@ impl Transport {
         self.inner.identity
     }
 
-    /// Opens the listener of [`Self::serve`].
+    /// Binds the TCP listener to pass to [`Self::serve`].
     pub async fn bind(address: &str) -> io::Result<TcpListener> {
         TcpListener::bind(address).await
     }
@@ -235,44 +140,46 @@ impl Transport {
     }
 
     /// Sets the members whose release is too old for this cluster. They get no entries, heartbeats,
-    /// snapshots or vote requests, and no hand-over chooses them; the application's planes stay
-    /// open.
+    /// snapshots or vote requests, and no leadership transfer chooses them; the application's
+    /// planes stay open.
     pub fn set_excluded(&self, excluded: BTreeSet<NodeId>) {
         self.inner.peers.lock().excluded = excluded;
     }
 
-    /// Returns the members of [`Self::set_excluded`].
+    /// Returns the members that [`Self::set_excluded`] has excluded from Raft traffic.
     pub(crate) fn excluded(&self) -> BTreeSet<NodeId> {
         self.inner.peers.lock().excluded.clone()
     }
 
-    /// The id of the node that listens at an address, which may be this one.
+    /// Connects to `address` and returns the id of the node that listens there, which may be this
+    /// one.
     ///
     /// # Errors
     /// No member of this cluster listens there; the message describes the listener that was found.
     pub async fn identify(&self, address: &str) -> io::Result<NodeId> {
         let TransportState { identity, config, .. } = &*self.inner;
-        let greet = |address| async move {
-            let greeted = async {
+        let handshake = |address| async move {
+            let attempt = async {
                 let mut stream = config.security.dial(address).await?;
                 hello::greet(&mut stream, *identity, Plane::Data).await
             };
-            match timeout(config.handshake_timeout, greeted).await {
+            match timeout(config.handshake_timeout, attempt).await {
                 Ok(Err(HandshakeError::Rejected(Rejection::SameNode(id)))) => Ok(id),
                 Ok(result) => result,
                 Err(_) => Err(HandshakeError::Io(std::io::ErrorKind::TimedOut.into())),
             }
         };
-        let found = config.resolver.dial(address, config.handshake_timeout, greet).await;
+        let found = config.resolver.dial(address, config.handshake_timeout, handshake).await;
         found.map_err(|error| match error {
             HandshakeError::Rejected(rejection) => io::Error::other(rejection),
             HandshakeError::Io(error) => error,
         })
     }
 
-    /// Returns the time since the last inbound connection from a member for which `counts` holds.
-    pub fn silence_of_callers(&self, counts: impl Fn(NodeId) -> bool) -> Option<Duration> {
-        self.inner.callers.silence(counts)
+    /// Returns the time since the last inbound connection from a member for which `is_relevant`
+    /// holds.
+    pub fn silence_of_callers(&self, is_relevant: impl Fn(NodeId) -> bool) -> Option<Duration> {
+        self.inner.callers.silence(is_relevant)
     }
 
     /// Subscribes to the ids of members whose inbound control connection closes.
@@ -288,28 +195,28 @@ impl Transport {
         plane: Plane,
         kind: u8,
         payload: Bytes,
-        deadline: Duration,
+        request_timeout: Duration,
     ) -> Result<Bytes, TransportError> {
         if payload.len() > PAYLOAD_BYTES_MAX {
             return Err(TransportError::TooLong { got: payload.len(), max: PAYLOAD_BYTES_MAX });
         }
         let requests = self.link(peer, plane)?;
-        let started = Instant::now();
-        let until = started + deadline;
-        let (answer, answered) = oneshot::channel();
-        let request = Request { kind, payload, until, answer };
-        match timeout_at(until, requests.send(request)).await {
+        let started_at = Instant::now();
+        let deadline = started_at + request_timeout;
+        let (response_sender, response) = oneshot::channel();
+        let request = Request { kind, payload, until: deadline, answer: response_sender };
+        match timeout_at(deadline, requests.send(request)).await {
             Ok(Ok(())) => {}
             Ok(Err(_)) => return Err(TransportError::Stopped),
-            Err(_) => return Err(TransportError::Timeout { peer, after: deadline }),
+            Err(_) => return Err(TransportError::Timeout { peer, after: request_timeout }),
         }
-        match timeout_at(until, answered).await {
+        match timeout_at(deadline, response).await {
             Ok(Ok(result)) => {
-                metric::round_trip(peer, started.elapsed());
+                metric::round_trip(peer, started_at.elapsed());
                 result
             }
             Ok(Err(_)) => Err(TransportError::Disconnected { peer }),
-            Err(_) => Err(TransportError::Timeout { peer, after: deadline }),
+            Err(_) => Err(TransportError::Timeout { peer, after: request_timeout }),
         }
     }
 

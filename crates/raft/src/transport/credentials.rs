@@ -30,7 +30,7 @@ use x509_parser::{parse_x509_certificate, time::ASN1Time};
 const DAY_SECONDS: u64 = 24 * 3600;
 /// The number of days before the certificate expires from which a warning is logged daily.
 const WARNING_DAYS: u64 = 28;
-/// Seconds between two lines about a certificate that peers refuse.
+/// Seconds between two log messages about a certificate that peers refuse.
 const REMINDER_SECONDS: u64 = 60;
 /// Seconds for which a valid certificate is not verified again, unless it expires.
 const VERIFICATION_SECONDS: u64 = 60;
@@ -67,7 +67,7 @@ struct Logged {
     days_left: Option<u64>,
 }
 
-/// The content of the three files, ready for use.
+/// The parsed CA, certificate and key files, with the TLS configurations built from them.
 #[derive(Debug)]
 pub(super) struct Credentials {
     pub(super) client: Arc<ClientConfig>,
@@ -77,14 +77,14 @@ pub(super) struct Credentials {
     chain: Vec<CertificateDer<'static>>,
     /// The earliest expiry of a certificate in `chain`.
     expires: ASN1Time,
-    /// The verifiers of server certificates and of client certificates.
-    verifiers: (Arc<Authority>, Arc<dyn ClientCertVerifier>),
+    server_verifier: Arc<Authority>,
+    client_verifier: Arc<dyn ClientCertVerifier>,
 }
 
 impl Keeper {
     pub(super) fn read(options: TlsOptions) -> io::Result<Self> {
-        let held = Mutex::new(Arc::new(Credentials::read(&options)?));
-        Ok(Self { options, held, logged: Mutex::default(), verified_at: Mutex::default() })
+        let current = Mutex::new(Arc::new(Credentials::read(&options)?));
+        Ok(Self { options, held: current, logged: Mutex::default(), verified_at: Mutex::default() })
     }
 
     pub(super) fn credentials(&self) -> Arc<Credentials> {
@@ -97,22 +97,22 @@ impl Keeper {
     /// # Errors
     /// Returns the reason why the old credentials are kept.
     pub(super) fn renew(&self, number: u64, now: UnixTime) -> Result<(), String> {
-        let held = self.credentials();
-        if held.matches_files(&self.options) {
+        let current = self.credentials();
+        if current.matches_files(&self.options) {
             return Ok(());
         }
-        let read = Credentials::read(&self.options).map_err(|error| error.to_string())?;
-        if (&read.authorities, &read.chain) == (&held.authorities, &held.chain) {
+        let reloaded = Credentials::read(&self.options).map_err(|error| error.to_string())?;
+        if (&reloaded.authorities, &reloaded.chain) == (&current.authorities, &current.chain) {
             return Ok(());
         }
         let ca = self.options.ca.display();
         let cert = self.options.cert.display();
-        read.check(number, now).map_err(|fault| format!("{cert} {fault}"))?;
-        // Peers that talk to this member now have the old authority. One of the two sets must
+        reloaded.check(number, now).map_err(|fault| format!("{cert} {fault}"))?;
+        // The peers that are connected now trust the old CA. One of the two sets must
         // accept the other's certificate.
-        if held.check(number, now).is_ok()
-            && held.verify(&read.chain, now).is_err()
-            && read.verify(&held.chain, now).is_err()
+        if current.check(number, now).is_ok()
+            && current.verify(&reloaded.chain, now).is_err()
+            && reloaded.verify(&current.chain, now).is_err()
         {
             return Err(format!(
                 "{ca} and {cert} both belong to another authority, which the other members may not trust: first add \
@@ -122,15 +122,15 @@ impl Keeper {
         tracing::info!(
             "the certificate files have changed: a renewed certificate is used for new connections to other members"
         );
-        *self.held.lock() = Arc::new(read);
+        *self.held.lock() = Arc::new(reloaded);
         Ok(())
     }
 
     /// Attempts a renewal and reports the result in the log and the metrics.
     pub(super) fn look(&self, number: u64, now: UnixTime) {
-        let refusal = self.renew(number, now).err();
-        let before = std::mem::replace(&mut self.logged.lock().refusal, refusal.clone());
-        if let Some(error) = refusal.filter(|error| Some(error) != before.as_ref()) {
+        let renewal_error = self.renew(number, now).err();
+        let before = std::mem::replace(&mut self.logged.lock().refusal, renewal_error.clone());
+        if let Some(error) = renewal_error.filter(|error| Some(error) != before.as_ref()) {
             tracing::warn!(
                 %error,
                 "the renewed certificate is not used because it failed validation; keeping \
@@ -144,7 +144,7 @@ impl Keeper {
     /// signature verifications.
     fn check_periodically(
         &self,
-        held: &Credentials,
+        current: &Credentials,
         number: u64,
         now: UnixTime,
     ) -> Result<(), String> {
@@ -152,23 +152,23 @@ impl Keeper {
         let mut verified_at = self.verified_at.lock();
         let is_recent =
             verified_at.is_some_and(|at| (at..at + VERIFICATION_SECONDS).contains(&seconds));
-        if is_recent && seconds.cast_signed() < held.expires.timestamp() {
+        if is_recent && seconds.cast_signed() < current.expires.timestamp() {
             return Ok(());
         }
-        let checked = held.check(number, now);
+        let checked = current.check(number, now);
         *verified_at = checked.is_ok().then_some(seconds);
         checked
     }
 
     /// Reports the validity and expiry of the current certificate in the log and the metrics.
     pub(super) fn report(&self, number: u64, now: UnixTime) {
-        let held = self.credentials();
+        let current = self.credentials();
         let cert = self.options.cert.display();
-        let checked = self.check_periodically(&held, number, now);
-        let expires = held.expires;
+        let checked = self.check_periodically(&current, number, now);
+        let expires = current.expires;
         metric::certificate(expires.timestamp(), checked.is_ok());
         let mut logged = self.logged.lock();
-        let days_left = held.days_left(now);
+        let days_left = current.days_left(now);
         match checked {
             Err(fault) => {
                 if logged.fault_at.is_none_or(|at| at.abs_diff(now.as_secs()) >= REMINDER_SECONDS) {
@@ -201,10 +201,11 @@ impl Credentials {
         for root in &authorities {
             roots.add(root.clone()).map_err(|error| unusable(ca, &error))?;
         }
-        let private = private_key(key)?;
-        let ends = chain.iter().map(|der| Ok(parse_x509_certificate(der)?.1.validity().not_after));
-        let ends: Result<Vec<_>, x509_parser::error::X509Error> = ends.collect();
-        let expires = ends.map_err(|error| unusable(cert, &error))?.into_iter().min();
+        let key_der = private_key(key)?;
+        let expiries =
+            chain.iter().map(|der| Ok(parse_x509_certificate(der)?.1.validity().not_after));
+        let expiries: Result<Vec<_>, x509_parser::error::X509Error> = expiries.collect();
+        let expires = expiries.map_err(|error| unusable(cert, &error))?.into_iter().min();
         let expires = expires.expect("a chain has a certificate");
 
         let mut provider = crypto::ring::default_provider();
@@ -212,10 +213,10 @@ impl Credentials {
         provider.cipher_suites.sort_by_key(|suite| suite.suite() != TLS13_AES_128_GCM_SHA256);
         let roots = Arc::new(roots);
         let provider = Arc::new(provider);
-        let of_clients =
+        let client_verifier =
             WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone());
-        let of_clients = of_clients.build().map_err(|error| unusable(ca, &error))?;
-        let of_servers = Arc::new(Authority { roots, provider: provider.clone() });
+        let client_verifier = client_verifier.build().map_err(|error| unusable(ca, &error))?;
+        let server_verifier = Arc::new(Authority { roots, provider: provider.clone() });
         let unusable_pair = |error| match error {
             Error::InconsistentKeys(_) => unusable(
                 cert,
@@ -226,15 +227,15 @@ impl Credentials {
         let mut server = ServerConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&[&TLS13])
             .map_err(io::Error::other)?
-            .with_client_cert_verifier(of_clients.clone())
-            .with_single_cert(chain.clone(), private.clone_key())
+            .with_client_cert_verifier(client_verifier.clone())
+            .with_single_cert(chain.clone(), key_der.clone_key())
             .map_err(unusable_pair)?;
         let mut client = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&TLS13])
             .map_err(io::Error::other)?
             .dangerous()
-            .with_custom_certificate_verifier(of_servers.clone())
-            .with_client_auth_cert(chain.clone(), private.clone_key())
+            .with_custom_certificate_verifier(server_verifier.clone())
+            .with_client_auth_cert(chain.clone(), key_der.clone_key())
             .map_err(unusable_pair)?;
         client.enable_sni = false;
         // Disable session resumption, so that every connection verifies the certificate: it may
@@ -244,8 +245,16 @@ impl Credentials {
         server.send_tls13_tickets = 0;
         let client = Arc::new(client);
         let server = Arc::new(server);
-        let verifiers = (of_servers, of_clients);
-        Ok(Self { client, server, authorities, key: private, chain, expires, verifiers })
+        Ok(Self {
+            client,
+            server,
+            authorities,
+            key: key_der,
+            chain,
+            expires,
+            server_verifier,
+            client_verifier,
+        })
     }
 
     /// Returns whether the files still hold these credentials.
@@ -269,10 +278,11 @@ impl Credentials {
         }
     }
 
-    /// Checks authority, dates and usage of a chain, for both ends of a connection.
+    /// Verifies the issuer, validity period and key usage of a certificate chain, both as a
+    /// server's and as a client's.
     fn verify(&self, chain: &[CertificateDer<'_>], now: UnixTime) -> Result<(), Error> {
-        self.verifiers.0.verify(&chain[0], &chain[1..], now)?;
-        self.verifiers.1.verify_client_cert(&chain[0], &chain[1..], now).map(drop)
+        self.server_verifier.verify(&chain[0], &chain[1..], now)?;
+        self.client_verifier.verify_client_cert(&chain[0], &chain[1..], now).map(drop)
     }
 
     fn days_left(&self, now: UnixTime) -> u64 {

@@ -1,5 +1,5 @@
 //! Frames: `length u32, request id u64, kind u8, payload`, big endian; the length counts what
-//! follows it. An answer carries the request's id, and an [`Outcome`] in the place of the kind.
+//! follows it. A response carries the request's id, and an [`Outcome`] in the place of the kind.
 
 use blockraft_primitives::limits::FRAME_BYTES_MAX;
 use bytes::{Buf, Bytes};
@@ -10,10 +10,10 @@ use tokio_util::codec::{FramedRead, LengthDelimitedCodec};
 
 /// The size of a frame's header, excluding the length field.
 const HEADER_BYTES: usize = 9;
-/// The longest payload.
+/// The maximum payload size of a frame.
 pub(super) const PAYLOAD_BYTES_MAX: usize = FRAME_BYTES_MAX - HEADER_BYTES;
 
-/// One request or answer.
+/// One request or response on a connection between members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Frame {
     pub(super) id: u64,
@@ -21,13 +21,13 @@ pub(super) struct Frame {
     pub(super) payload: Bytes,
 }
 
-/// The result of a request, in an answer's kind.
+/// The status of a response, which is sent in the frame's kind byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(super) enum Outcome {
-    /// The payload is the handler's answer.
+    /// The payload is the handler's response.
     Done = 0,
-    /// The payload is the handler's refusal, UTF-8.
+    /// The payload is the handler's error message, in UTF-8.
     Refused = 1,
 }
 

@@ -1,10 +1,11 @@
-//! One task for each peer and plane: it connects for the first request, writes requests, and
-//! returns answers. It ends when its queue is dropped or the node stops.
+//! The outbound link to one peer on one plane. Its task connects on the first request, writes
+//! requests, and delivers responses. It exits when its queue is dropped or the node stops.
 
 use super::{
     Plane, Rejection, TransportConfig, TransportError,
     frame::{Frame, Outcome, frames, write_frame},
-    hello::{self, HandshakeError},
+    handshake_error::HandshakeError,
+    hello,
     outages::Outages,
     secure,
     server::Callers,
@@ -22,7 +23,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// A queued request.
+/// A request that is queued on an outbound link.
 pub(super) struct Request {
     pub(super) kind: u8,
     pub(super) payload: Bytes,
@@ -30,7 +31,7 @@ pub(super) struct Request {
     pub(super) answer: oneshot::Sender<Result<Bytes, TransportError>>,
 }
 
-/// The state of the task.
+/// The task that owns the outbound connection to one peer on one plane.
 pub(super) struct Link {
     pub(super) identity: Identity,
     pub(super) peer: NodeId,
@@ -43,7 +44,7 @@ pub(super) struct Link {
     pub(super) stop: CancellationToken,
 }
 
-/// Requests that were written and not answered.
+/// The requests that were sent on a connection and have no response yet.
 struct PendingRequests {
     requests: BTreeMap<u64, Waiter>,
     heard_at: Instant,
@@ -87,12 +88,12 @@ impl Link {
     async fn connect(&self) -> Result<secure::Channel, TransportError> {
         let dials = self.addresses.iter().enumerate();
         let mut dials: FuturesUnordered<_> =
-            dials.map(|(place, at)| self.dial(at).map(move |dialled| (place, dialled))).collect();
+            dials.map(|(rank, at)| self.dial(at).map(move |dialled| (rank, dialled))).collect();
         let mut first_error = None;
-        while let Some((place, dialled)) = dials.next().await {
+        while let Some((rank, dialled)) = dials.next().await {
             match dialled {
                 Ok(stream) => return Ok(stream),
-                Err(error) if place == 0 => first_error = Some(error),
+                Err(error) if rank == 0 => first_error = Some(error),
                 Err(_) => {}
             }
         }
@@ -102,11 +103,12 @@ impl Link {
     async fn dial(&self, address: &str) -> Result<secure::Channel, TransportError> {
         let peer = self.peer;
         let resolver = &self.config.resolver;
-        let deadline = self.config.handshake_timeout;
+        let handshake_timeout = self.config.handshake_timeout;
         if let Some(ip) = self.callers.last_ip(node_number(peer)) {
             resolver.suggest(address, ip);
         }
-        let dialled = resolver.dial(address, deadline, |address| self.handshake(address)).await;
+        let dialled =
+            resolver.dial(address, handshake_timeout, |address| self.handshake(address)).await;
         dialled.map_err(|error| match error {
             HandshakeError::Rejected(rejection) => TransportError::Rejected { peer, rejection },
             HandshakeError::Io(error) => {
@@ -121,16 +123,17 @@ impl Link {
             hello::dial(&mut stream, self.identity, self.peer, self.plane).await?;
             Ok(stream)
         };
-        let deadline = self.config.handshake_timeout;
-        let late = |_| Err(HandshakeError::Io(io::Error::other(Rejection::Deadline(deadline))));
-        timeout(deadline, attempt).await.unwrap_or_else(late)
+        let handshake_timeout = self.config.handshake_timeout;
+        let timeout_error =
+            |_| Err(HandshakeError::Io(io::Error::other(Rejection::Deadline(handshake_timeout))));
+        timeout(handshake_timeout, attempt).await.unwrap_or_else(timeout_error)
     }
 
     /// Backs off after a failed connection attempt, and fails requests immediately meanwhile. It
     /// ends early when the peer connects to this node, because an election may need it.
     async fn refuse_for(
         &self,
-        pause: Duration,
+        backoff: Duration,
         error: &TransportError,
         queue: &mut mpsc::Receiver<Request>,
     ) {
@@ -145,7 +148,7 @@ impl Link {
         tokio::select! {
             biased;
             () = peer_is_back => {}
-            _ = timeout(pause, refuse) => {}
+            _ = timeout(backoff, refuse) => {}
         }
     }
 
@@ -188,7 +191,7 @@ impl Link {
         let mut id = 0;
         let mut next = Some(first);
         while let Some(request) = next {
-            // A request whose caller has gone is not sent.
+            // A request whose caller has dropped its receiver is not sent.
             if !request.answer.is_closed() {
                 id += 1;
                 let waiter = Waiter { until: request.until, answer: request.answer };
@@ -215,15 +218,15 @@ impl Link {
         read: R,
         pending: &Mutex<PendingRequests>,
     ) -> io::Result<()> {
-        let mut answers = std::pin::pin!(frames(read));
-        while let Some(answer) = answers.next().await {
-            let Frame { id, kind, payload } = answer?;
+        let mut responses = std::pin::pin!(frames(read));
+        while let Some(response) = responses.next().await {
+            let Frame { id, kind, payload } = response?;
             let waiter = {
                 let mut pending = pending.lock();
                 pending.heard_at = Instant::now();
                 pending.requests.remove(&id)
             };
-            // An answer that came too late.
+            // The request has already timed out.
             let Some(waiter) = waiter else { continue };
             let result = if kind == Outcome::Done as u8 {
                 Ok(payload)

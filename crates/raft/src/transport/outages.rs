@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, time::Duration};
 /// Grace period before an unreachable member is logged, because members start and stop at different
 /// times.
 const GRACE: Duration = Duration::from_secs(3);
-/// Pause between two lines about one member.
+/// The interval between two log messages about the same unreachable member.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The members that could not be reached at the last attempt.
@@ -27,8 +27,8 @@ impl Outages {
     /// Records a failed connection attempt.
     pub(super) fn failed(&self, peer: NodeId, address: &str, error: &TransportError) {
         // A machine that has lost its log finds itself at the address of its former id.
-        if let TransportError::Rejected { rejection: Rejection::SameNode(own), .. } = error
-            && node_number(*own) == node_number(peer)
+        if let TransportError::Rejected { rejection: Rejection::SameNode(local_id), .. } = error
+            && node_number(*local_id) == node_number(peer)
         {
             return;
         }
@@ -37,7 +37,7 @@ impl Outages {
         let outage = outages.entry(peer).or_insert(Outage { since: now, said: None });
         // A rejected handshake is logged at once, because waiting will not fix it.
         let is_due = match outage.said {
-            Some(said) => now - said >= REMINDER_INTERVAL,
+            Some(logged_at) => now - logged_at >= REMINDER_INTERVAL,
             None => matches!(error, TransportError::Rejected { .. }) || now - outage.since >= GRACE,
         };
         if is_due {

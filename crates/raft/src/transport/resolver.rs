@@ -6,7 +6,7 @@
 //! the IP address from which the member has last connected, because a name server may cache its
 //! former address for a long time.
 
-use super::hello::HandshakeError;
+use super::handshake_error::HandshakeError;
 use crate::runtime::{Instant, sleep, system::spawn_detached, timeout};
 use futures::{StreamExt, stream::FuturesUnordered};
 use parking_lot::Mutex;
@@ -30,7 +30,7 @@ const NAME_COUNT_MAX: usize = 1024;
 
 type Lookup = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
 
-/// A cache of the system's resolver; cheap to clone.
+/// A caching DNS resolver for members' host names; cheap to clone.
 #[derive(Clone)]
 pub struct Resolver {
     lookup: Arc<Lookup>,
@@ -43,11 +43,11 @@ struct Name {
     /// The result of the last lookup that succeeded.
     resolved: Vec<SocketAddr>,
     last_reached: Option<SocketAddr>,
-    /// See [`Resolver::suggest`].
+    /// The address from which the member last connected. See [`Resolver::suggest`].
     suggested: Option<SocketAddr>,
     /// The error of the last lookup, if it failed.
     error: Option<String>,
-    /// The start of the last lookup.
+    /// The time at which the last lookup started.
     asked_at: Option<Instant>,
     is_pending: bool,
 }
@@ -73,11 +73,11 @@ impl Resolver {
     }
 
     /// Runs `attempt` on the socket addresses of `address` until one succeeds. A name without known
-    /// addresses first waits up to `patience` for its lookup, which continues afterwards.
+    /// addresses first waits up to `lookup_timeout` for its lookup, which continues afterwards.
     pub(super) async fn dial<T, F: Future<Output = Result<T, HandshakeError>>>(
         &self,
         address: &str,
-        patience: Duration,
+        lookup_timeout: Duration,
         attempt: impl Fn(SocketAddr) -> F,
     ) -> Result<T, HandshakeError> {
         if let Ok(literal) = address.parse() {
@@ -86,7 +86,7 @@ impl Resolver {
         let name = self.refresh(address);
         let mut changes = name.subscribe();
         let is_decided = |name: &Name| !name.is_pending || !name.resolved.is_empty();
-        let _ = timeout(patience, async { changes.wait_for(is_decided).await.is_ok() }).await;
+        let _ = timeout(lookup_timeout, async { changes.wait_for(is_decided).await.is_ok() }).await;
         let candidates = name.borrow().candidates();
         let error = match first_success(candidates, attempt).await {
             Ok((reached, value)) => {
@@ -123,7 +123,8 @@ impl Resolver {
         let is_due = name.send_if_modified(|name| {
             let is_due = !name.is_pending && (name.resolved.is_empty() || name.is_stale());
             if is_due {
-                (name.asked_at, name.is_pending) = (Some(Instant::now()), true);
+                name.asked_at = Some(Instant::now());
+                name.is_pending = true;
             }
             is_due
         });
@@ -152,7 +153,10 @@ impl Name {
         self.is_pending = false;
         match result {
             Ok(resolved) if resolved.is_empty() => self.error = Some("no address".to_owned()),
-            Ok(resolved) => (self.resolved, self.error) = (resolved, None),
+            Ok(resolved) => {
+                self.resolved = resolved;
+                self.error = None;
+            }
             Err(error) => self.error = Some(error.to_string()),
         }
     }

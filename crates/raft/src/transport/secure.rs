@@ -8,7 +8,7 @@ use super::{
     Rejection, TlsOptions,
     authority::{describe_tls, is_named, member_name},
     credentials::Keeper,
-    hello::HandshakeError,
+    handshake_error::{HandshakeError, TLS_HANDSHAKE},
 };
 use crate::{
     metric,
@@ -30,10 +30,7 @@ use tokio_rustls::{
 };
 use tokio_util::task::TaskTracker;
 
-/// The first byte of a TLS connection. A hello begins with another one.
-pub(super) const TLS_HANDSHAKE: u8 = 0x16;
-
-/// Bytes that are read from an encrypted connection at a time.
+/// The size of the read buffer of a TLS connection.
 const READ_BYTES: usize = 64 * 1024;
 
 /// The time that a rejected peer has to read the TLS alert.
@@ -42,7 +39,7 @@ const FAREWELL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval between checks of the certificate files.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(3);
 
-/// How a member's connections are secured; by default they are not.
+/// The TLS state of a member's connections to its peers. The default is plaintext.
 #[derive(Clone, Debug, Default)]
 pub struct Security(Option<Arc<Keeper>>);
 
@@ -68,8 +65,8 @@ impl Security {
     /// Updates the TLS metrics, and logs an error if peers will refuse this node's certificate.
     pub(super) fn report(&self, id: NodeId) {
         metric::tls_required(self.is_required());
-        if let Some(keeper) = &self.0 {
-            keeper.report(node_number(id), UnixTime::now());
+        if let Some(reloader) = &self.0 {
+            reloader.report(node_number(id), UnixTime::now());
         }
     }
 
@@ -77,10 +74,11 @@ impl Security {
     pub(super) async fn keep_renewed(self, id: NodeId, tasks: TaskTracker) {
         loop {
             sleep(RENEWAL_INTERVAL).await;
-            let keeper = self.0.clone();
-            let look = move || keeper.map(|keeper| keeper.look(node_number(id), UnixTime::now()));
+            let reloader = self.0.clone();
+            let reload =
+                move || reloader.map(|reloader| reloader.look(node_number(id), UnixTime::now()));
             // A panic does not prevent the next check.
-            let _ = run_blocking(&tasks, look).await;
+            let _ = run_blocking(&tasks, reload).await;
         }
     }
 
@@ -125,12 +123,12 @@ impl Security {
             Err((error, mut stream)) => {
                 // Closing with unread input would reset the connection, and the peer would lose the
                 // alert.
-                let farewell = async {
+                let drain = async {
                     stream.shutdown().await?;
                     copy(&mut stream, &mut sink()).await
                 };
-                // The peer may have gone or stay: both are fine.
-                let _ = timeout(FAREWELL_TIMEOUT, farewell).await;
+                // It does not matter whether the peer closes the connection in time.
+                let _ = timeout(FAREWELL_TIMEOUT, drain).await;
                 Err(tls_failure(&error))
             }
         }
@@ -158,19 +156,19 @@ fn is_hang_up(error: &io::Error) -> bool {
     matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe)
 }
 
-/// The stream that carries hellos and frames.
+/// A plaintext or TLS connection between members, which carries the handshake and frames.
 #[derive(Debug)]
 pub(super) enum Channel {
     Plain {
         stream: TcpStream,
-        /// This member talks to others without certificates.
+        /// Whether this member accepts peers without a certificate.
         is_allowed: bool,
     },
     Tls(Box<TlsStream<BufReader<TcpStream>>>),
 }
 
 impl Channel {
-    /// Checks that the other side is the member that it says it is.
+    /// Verifies that the peer's certificate was issued for `member`, unless plaintext is allowed.
     pub(super) fn check(&self, member: NodeId) -> Result<(), Rejection> {
         let stream = match self {
             Self::Plain { is_allowed: true, .. } => return Ok(()),

@@ -3,8 +3,8 @@
 use super::{
     Plane, Rejection, Spawner, TransportConfig,
     frame::{Frame, Outcome, PAYLOAD_BYTES_MAX, frames, write_frame},
-    hello::{self, HandshakeError},
-    secure,
+    handshake_error::HandshakeError,
+    hello, secure,
 };
 use crate::runtime::{self, Instant, TcpListener, TcpStream, sleep, timeout};
 use blockraft_primitives::{NodeId, node_number};
@@ -57,15 +57,16 @@ pub struct HandlerError(pub String);
 #[derive(Debug)]
 pub(super) struct Callers {
     last_calls: Mutex<BTreeMap<NodeId, (Instant, IpAddr)>>,
-    /// Gets a member's id when a control connection from it has ended.
+    /// Broadcasts a member's id when its inbound control connection closes.
     pub(super) hang_ups: broadcast::Sender<NodeId>,
-    /// Gets a member's id when it has dialled this node.
+    /// Broadcasts a member's id when it connects to this node.
     pub(super) arrivals: broadcast::Sender<NodeId>,
 }
 
 impl Default for Callers {
     fn default() -> Self {
-        let [hang_ups, arrivals] = [CALLER_COUNT_MAX; 2].map(broadcast::Sender::new);
+        let hang_ups = broadcast::Sender::new(CALLER_COUNT_MAX);
+        let arrivals = broadcast::Sender::new(CALLER_COUNT_MAX);
         Self { last_calls: Mutex::default(), hang_ups, arrivals }
     }
 }
@@ -81,10 +82,10 @@ impl Callers {
         let _ = self.arrivals.send(id);
     }
 
-    /// Returns the time since the last call from any member for which `counts` holds.
-    pub(super) fn silence(&self, counts: impl Fn(NodeId) -> bool) -> Option<Duration> {
+    /// Returns the time since the last connection from any member for which `is_relevant` holds.
+    pub(super) fn silence(&self, is_relevant: impl Fn(NodeId) -> bool) -> Option<Duration> {
         let callers = self.last_calls.lock();
-        callers.iter().filter(|(id, _)| counts(**id)).map(|(_, (at, _))| at.elapsed()).min()
+        callers.iter().filter(|(id, _)| is_relevant(**id)).map(|(_, (at, _))| at.elapsed()).min()
     }
 
     /// Returns the source of the last connection from the node with this number, under any Raft id.
@@ -108,8 +109,15 @@ pub(super) fn spawn(
         let renewal = config.security.clone().keep_renewed(identity.node_id, spawner.tasks.clone());
         spawner.spawn_critical("certificate renewal task", renewal);
     }
-    let refusals = Arc::default();
-    let server = Server { identity, config, handler, refusals, callers, spawner: spawner.clone() };
+    let last_rejections = Arc::default();
+    let server = Server {
+        identity,
+        config,
+        handler,
+        refusals: last_rejections,
+        callers,
+        spawner: spawner.clone(),
+    };
     spawner.spawn_critical("peer listener", server.accept(listener));
 }
 
@@ -160,7 +168,7 @@ impl Server {
 
     async fn connection(&self, stream: TcpStream, from: SocketAddr) {
         let (stream, peer, plane) = match self.greet(stream).await {
-            Ok(greeted) => greeted,
+            Ok(connection) => connection,
             // This node has dialled its own address while looking for itself among the members.
             Err(HandshakeError::Rejected(Rejection::SameNode(_))) => return,
             Err(HandshakeError::Rejected(rejection)) => {
@@ -194,23 +202,24 @@ impl Server {
     }
 
     fn is_news(&self, from: IpAddr, rejection: &Rejection) -> bool {
-        let mut refusals = self.refusals.lock();
-        if refusals.len() >= REFUSAL_COUNT_MAX && !refusals.contains_key(&from) {
-            refusals.clear();
+        let mut last_rejections = self.refusals.lock();
+        if last_rejections.len() >= REFUSAL_COUNT_MAX && !last_rejections.contains_key(&from) {
+            last_rejections.clear();
         }
-        refusals.insert(from, rejection.clone()).as_ref() != Some(rejection)
+        last_rejections.insert(from, rejection.clone()).as_ref() != Some(rejection)
     }
 
     async fn greet(
         &self,
         stream: TcpStream,
     ) -> Result<(secure::Channel, NodeId, Plane), HandshakeError> {
-        let limit = self.config.handshake_timeout;
-        let mut stream = match timeout(limit, self.config.security.accept(stream)).await {
+        let handshake_timeout = self.config.handshake_timeout;
+        let mut stream = match timeout(handshake_timeout, self.config.security.accept(stream)).await
+        {
             Ok(stream) => stream?,
-            Err(_) => return Err(HandshakeError::Rejected(Rejection::Deadline(limit))),
+            Err(_) => return Err(HandshakeError::Rejected(Rejection::Deadline(handshake_timeout))),
         };
-        let (peer, plane) = hello::accept(&mut stream, self.identity, limit).await?;
+        let (peer, plane) = hello::accept(&mut stream, self.identity, handshake_timeout).await?;
         Ok((stream, peer, plane))
     }
 
@@ -221,11 +230,11 @@ impl Server {
         plane: Plane,
     ) -> io::Result<()> {
         let (read, write) = split(stream);
-        let (answers, queue) = mpsc::channel(ANSWER_QUEUE_LEN_MAX);
+        let (responses, queue) = mpsc::channel(ANSWER_QUEUE_LEN_MAX);
         tokio::select! {
             biased;
             result = write_answers(BufWriter::new(write), queue) => result,
-            result = self.answer_requests(read, peer, plane, answers) => result,
+            result = self.answer_requests(read, peer, plane, responses) => result,
         }
     }
 
@@ -234,35 +243,35 @@ impl Server {
         read: R,
         peer: NodeId,
         plane: Plane,
-        answers: mpsc::Sender<Frame>,
+        responses: mpsc::Sender<Frame>,
     ) -> io::Result<()> {
         let mut requests = std::pin::pin!(frames(read).fuse());
         let mut running = FuturesUnordered::new();
         loop {
             tokio::select! {
                 biased;
-                Some(answer) = running.next(), if !running.is_empty() => {
-                    if answers.send(answer).await.is_err() {
+                Some(response) = running.next(), if !running.is_empty() => {
+                    if responses.send(response).await.is_err() {
                         return Ok(());
                     }
                 }
                 request = requests.next(), if running.len() < self.config.request_count_max => {
                     let Some(request) = request else { return Ok(()) };
                     let Frame { id, kind, payload } = request?;
-                    let mut answer = Box::pin(
+                    let mut response = Box::pin(
                         self.handler
                             .handle(peer, plane, kind, payload)
                             .map(move |result| answer_frame(id, result)),
                     );
                     // Handlers reach Raft in the order of arrival: the first poll, which submits,
                     // happens here and does not yield to tokio's budget.
-                    match unconstrained(&mut answer).now_or_never() {
-                        Some(answer) => {
-                            if answers.send(answer).await.is_err() {
+                    match unconstrained(&mut response).now_or_never() {
+                        Some(response) => {
+                            if responses.send(response).await.is_err() {
                                 return Ok(());
                             }
                         }
-                        None => running.push(answer),
+                        None => running.push(response),
                     }
                 }
             }
@@ -284,11 +293,11 @@ fn answer_frame(id: u64, result: Result<Bytes, HandlerError>) -> Frame {
 
 async fn write_answers<W: tokio::io::AsyncWrite + Unpin>(
     mut write: W,
-    mut answers: mpsc::Receiver<Frame>,
+    mut responses: mpsc::Receiver<Frame>,
 ) -> io::Result<()> {
-    while let Some(answer) = answers.recv().await {
-        write_frame(&mut write, &answer).await?;
-        if answers.is_empty() {
+    while let Some(response) = responses.recv().await {
+        write_frame(&mut write, &response).await?;
+        if responses.is_empty() {
             write.flush().await?;
         }
     }

@@ -13,18 +13,18 @@ pub enum FinalityTag {
     /// The upstream has not responded yet.
     #[default]
     Unknown,
-    /// The upstream has no such tag, so the block at this depth below the head stands in for it.
+    /// The upstream has no such tag, so the block at this depth below the head is used instead.
     Depth(u64),
-    /// The block that the upstream has named.
+    /// The block that the upstream has returned for the tag.
     At(BlockNumHash),
 }
 
-/// The safe and finalized blocks of one source.
+/// The safe and finalized blocks that one upstream URL reports.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FinalityTags {
-    /// The tag `safe`.
+    /// The upstream's response for the block tag `safe`.
     pub safe: FinalityTag,
-    /// The tag `finalized`.
+    /// The upstream's response for the block tag `finalized`.
     pub finalized: FinalityTag,
 }
 
@@ -49,11 +49,12 @@ pub fn final_height(head: u64, recorded: Option<u64>, is_instant: impl Fn(u64) -
 ///
 /// A tag above the tip covers the tip only if `is_tip_newer`, which means that the tip was fetched
 /// from the same source after the tags were read. An older tip may be on a branch that the upstream
-/// has left. `known` holds the present values with their heights, and `hash_at` reads the chain
-/// that ends at `tip`.
+/// has left. `known` holds the current safe and finalized blocks, in that order, and `hash_at`
+/// reads the chain that ends at `tip`.
 pub fn next_finality(
     tags: FinalityTags,
-    (tip, is_tip_newer): (u64, bool),
+    tip: u64,
+    is_tip_newer: bool,
     known: [Option<BlockNumHash>; 2],
     hash_at: impl Fn(u64) -> Option<B256>,
 ) -> Finality {

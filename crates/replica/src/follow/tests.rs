@@ -1,6 +1,6 @@
 use super::*;
 
-/// A chain whose blocks above `fork` belong to a branch.
+/// A chain whose blocks above a given height belong to a branch.
 #[derive(Clone, Copy, Debug)]
 struct Chain {
     head: u64,
@@ -187,7 +187,7 @@ fn finalized_block_is_always_on_the_local_chain() {
     ] {
         let tags = FinalityTags { safe: Unknown, finalized: tag };
         let known = [Some(other.block(95)), Some(chain.block(20))];
-        let got = next_finality(tags, (100, is_tip_newer), known, |number| chain.hash_at(number));
+        let got = next_finality(tags, 100, is_tip_newer, known, |number| chain.hash_at(number));
         let hash = chain.block(expected).hash;
         assert_eq!((got.safe, got.finalized), (hash, hash), "{tag:?}");
     }

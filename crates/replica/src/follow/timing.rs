@@ -1,5 +1,5 @@
-//! The times of following: the interval between polls, the lag behind the upstream, and the
-//! upstream's block time.
+//! Timing for following an upstream chain: the interval between polls, the lag behind the upstream,
+//! and the upstream's block time.
 
 use blockraft_primitives::Tick;
 
@@ -10,10 +10,10 @@ const POLL_MS_MAX: u64 = 2000;
 /// The time for which a follower may be behind before timestamps count as lag, in milliseconds.
 /// After an idle hour, a new block is an hour newer than the head until it is imported.
 const LAG_GRACE_MS: u64 = 1000;
-/// The number of blocks that show a regular block time.
+/// The minimum number of blocks from which a regular block time is inferred.
 const REGULAR_BLOCK_COUNT_MIN: usize = 4;
 
-/// Estimates a source's block time from the changes of its head.
+/// Chooses the interval for polling an upstream's head, from the observed block time.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PollTimer {
     /// The last head's height, and the time at which it was first seen.
@@ -78,7 +78,7 @@ impl LagTimer {
     }
 }
 
-/// The pauses that a chain's configuration allows, in milliseconds.
+/// The delays between blocks that a chain's consensus configuration allows, in milliseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ConfiguredPauses {
     /// The time between blocks without transactions; 0 if it is unknown, or there are no such
@@ -88,18 +88,18 @@ pub struct ConfiguredPauses {
     pub round_timeout_ms: u64,
 }
 
-/// Returns the milliseconds for which a head must not move to show that its chain has stopped:
-/// three block times, and more than one and a half times the longest recent or configured pause.
-/// Returns `None` if a running chain may pause for any time. Each recent block is its timestamp and
-/// whether it is empty, oldest first.
+/// Returns the time without a new block after which a chain counts as stopped, in milliseconds:
+/// three block times, and more than one and a half times the longest recent or configured gap
+/// between blocks. Returns `None` if a running chain may pause for any time. Each recent block is
+/// its timestamp and whether it is empty, oldest first.
 pub fn standstill_ms(configured: ConfiguredPauses, blocks: &[(u64, bool)]) -> Option<u64> {
     let block_time_ms =
         Some(configured.idle_ms).filter(|ms| *ms > 0).max(regular_interval_ms(blocks))?;
     let gaps = blocks.windows(2).map(|pair| pair[1].0.saturating_sub(pair[0].0));
     let recent_ms = gaps.max().unwrap_or(0).saturating_mul(1000);
-    let pause_ms = recent_ms.max(block_time_ms.saturating_add(configured.round_timeout_ms));
-    // Timestamps are whole seconds, so a pause may have been a second longer.
-    Some(block_time_ms.saturating_mul(3).max(pause_ms.saturating_add(pause_ms / 2 + 1000)))
+    let gap_ms = recent_ms.max(block_time_ms.saturating_add(configured.round_timeout_ms));
+    // Timestamps are whole seconds, so a gap may have been a second longer.
+    Some(block_time_ms.saturating_mul(3).max(gap_ms.saturating_add(gap_ms / 2 + 1000)))
 }
 
 /// Returns the longest interval between consecutive blocks in milliseconds, if the chain makes

@@ -29,10 +29,10 @@ impl Leader {
             && self.requested == 0
     }
 
-    /// Returns whether `build` was begun for a submission that is no longer held. Before the
-    /// producer reports such a block, it must make the block refer to the pool.
-    pub fn is_overdue(&self, build: BuildId) -> bool {
-        self.instant.is_some_and(|instant| instant.build == build) && self.held().is_none()
+    /// Returns whether `build_id` is an instant build whose submission no longer waits for it.
+    /// Before the producer reports such a block, it must make the block refer to the pool.
+    pub fn is_overdue(&self, build_id: BuildId) -> bool {
+        self.instant.is_some_and(|instant| instant.build == build_id) && self.held().is_none()
     }
 
     /// Returns the current build, if its submission is still at the front of the queue.
@@ -48,21 +48,27 @@ impl Leader {
         self.held().map(|held| held.deadline).filter(|deadline| now < *deadline)
     }
 
-    /// Like [`Self::on_submitted`], for a submission that may share a log entry with its block,
-    /// because the pool has nothing to run and the log is applied.
+    /// Queues transactions like [`Self::on_submitted`], and starts an instant block for them if
+    /// nothing is in flight. The pool must have no executable transaction, and the whole log must
+    /// be applied.
     pub fn on_submitted_to_idle_pool(
         &mut self,
-        ticket: Ticket,
+        submission_id: Ticket,
         transactions: Vec<Transaction>,
         now: ClockReading,
     ) {
         let was_idle = self.can_begin_instant_block(now.tick);
-        self.on_submitted(ticket, transactions.clone());
-        let is_queued = self.submissions.first_ticket() == Some(ticket);
+        self.on_submitted(submission_id, transactions.clone());
+        let is_queued = self.submissions.first_ticket() == Some(submission_id);
         let Some(term) = self.leading_term().filter(|_| was_idle && is_queued) else { return };
-        let (build, parent, timestamp) = self.begin_build(term, now);
+        let (build_id, parent, timestamp) = self.begin_build(term, now);
         let deadline = now.tick.after(INSTANT_BUILD_WAIT_MS);
-        self.instant = Some(InstantBuild { build, ticket, deadline });
-        self.commands.push(Command::BuildInstantBlock { build, parent, timestamp, transactions });
+        self.instant = Some(InstantBuild { build: build_id, ticket: submission_id, deadline });
+        self.commands.push(Command::BuildInstantBlock {
+            build: build_id,
+            parent,
+            timestamp,
+            transactions,
+        });
     }
 }

@@ -27,12 +27,12 @@ struct ProposedBlock {
 }
 
 impl Pipeline {
-    /// The parent of the next block.
+    /// Returns the parent of the next block.
     pub(super) fn tip(&self, head: Head) -> Head {
         self.proposed.back().map_or(head, |block| block.head)
     }
 
-    /// Whether another block may be begun.
+    /// Returns whether another block build may start.
     pub(super) fn can_begin(&self) -> bool {
         let count_max = if self.proposed.iter().all(|block| block.is_filler) {
             DEVELOPMENT_PIPELINE_BLOCK_COUNT_MAX
@@ -42,7 +42,7 @@ impl Pipeline {
         self.building.is_none() && self.proposed.len() < count_max && self.are_outcomes_known()
     }
 
-    /// Whether every proposed block is in the log, as far as is known.
+    /// Returns whether every proposed block is in the log, as far as is known.
     pub(super) fn are_outcomes_known(&self) -> bool {
         self.proposed.iter().all(|block| !block.unknown)
     }
@@ -51,77 +51,85 @@ impl Pipeline {
         self.proposed.len() as u64
     }
 
-    /// Whether no block is being built or proposed.
+    /// Returns whether no block is being built or proposed.
     pub(super) fn is_idle(&self) -> bool {
         self.building.is_none() && self.proposed.is_empty()
     }
 
-    pub(super) fn is_building(&self, build: BuildId) -> bool {
-        self.building == Some(build)
+    pub(super) fn is_building(&self, build_id: BuildId) -> bool {
+        self.building == Some(build_id)
     }
 
-    pub(super) fn begin(&mut self, build: BuildId) {
+    pub(super) fn begin(&mut self, build_id: BuildId) {
         assert!(self.can_begin(), "one block is built at a time");
-        self.building = Some(build);
+        self.building = Some(build_id);
     }
 
     /// Ends a build. Returns false if it is not the current one.
-    pub(super) fn finish(&mut self, build: BuildId) -> bool {
-        self.building.take_if(|building| *building == build).is_some()
+    pub(super) fn finish(&mut self, build_id: BuildId) -> bool {
+        self.building.take_if(|building| *building == build_id).is_some()
     }
 
-    pub(super) fn propose(&mut self, build: BuildId, head: Head, is_filler: bool) {
-        self.proposed.push_back(ProposedBlock { build, head, is_filler, unknown: false });
+    pub(super) fn propose(
+        &mut self,
+        build_id: BuildId,
+        head: Head,
+        is_requested_empty_block: bool,
+    ) {
+        self.proposed.push_back(ProposedBlock {
+            build: build_id,
+            head,
+            is_filler: is_requested_empty_block,
+            unknown: false,
+        });
     }
 
     /// Removes the blocks up to the new head. A head that is none of these blocks discards all of
     /// them.
-    pub(super) fn on_applied(&mut self, head: Head, out: &mut Vec<Command>) {
-        let mut own = true;
+    pub(super) fn on_applied(&mut self, head: Head, commands: &mut Vec<Command>) {
+        let mut is_local_block = true;
         while let Some(block) = self.proposed.pop_front_if(|block| block.head.number <= head.number)
         {
-            own = block.head.number < head.number || block.head.hash == head.hash;
+            is_local_block = block.head.number < head.number || block.head.hash == head.hash;
         }
-        if !own {
-            self.discard_from(0, out);
+        if !is_local_block {
+            self.discard_from(0, commands);
         }
     }
 
     /// Empties the pipeline after a development command: its blocks are either in the chain up to
     /// `head`, or never will be. Returns whether any block was discarded.
-    pub(super) fn on_edited(&mut self, head: Head, out: &mut Vec<Command>) -> bool {
+    pub(super) fn on_edited(&mut self, head: Head, commands: &mut Vec<Command>) -> bool {
         let applied = self.proposed.iter().position(|block| block.head == head);
         self.proposed.drain(..applied.map_or(0, |at| at + 1));
-        let is_lost = !self.is_idle();
-        self.discard_from(0, out);
-        is_lost
+        let has_discarded = !self.is_idle();
+        self.discard_from(0, commands);
+        has_discarded
     }
 
     /// Discards a block that the log rejected, along with its descendants. Returns whether the
     /// block was in the pipeline.
-    pub(super) fn on_refused(&mut self, build: BuildId, out: &mut Vec<Command>) -> bool {
-        let at = self.proposed.iter().position(|block| block.build == build);
-        at.is_some_and(|at| {
-            self.discard_from(at, out);
-            true
-        })
+    pub(super) fn on_refused(&mut self, build_id: BuildId, commands: &mut Vec<Command>) -> bool {
+        let position = self.proposed.iter().position(|block| block.build == build_id);
+        let Some(position) = position else { return false };
+        self.discard_from(position, commands);
+        true
     }
 
     /// Marks the outcome of a proposed block as unknown. Returns whether the block was in the
     /// pipeline.
-    pub(super) fn mark_unknown(&mut self, build: BuildId) -> bool {
-        let block = self.proposed.iter_mut().find(|block| block.build == build);
-        block.is_some_and(|block| {
-            block.unknown = true;
-            true
-        })
+    pub(super) fn mark_unknown(&mut self, build_id: BuildId) -> bool {
+        let block = self.proposed.iter_mut().find(|block| block.build == build_id);
+        let Some(block) = block else { return false };
+        block.unknown = true;
+        true
     }
 
-    /// Discards the proposed blocks from position `at` on, children before parents.
-    fn discard_from(&mut self, at: usize, out: &mut Vec<Command>) {
+    /// Discards the proposed blocks from `position` on, children before parents.
+    fn discard_from(&mut self, position: usize, commands: &mut Vec<Command>) {
         // The current build descends from these blocks; its result is discarded when it comes.
         self.building = None;
-        let void = self.proposed.drain(at..).rev();
-        out.extend(void.map(|block| Command::DiscardBlock { build: block.build }));
+        let discarded = self.proposed.drain(position..).rev();
+        commands.extend(discarded.map(|block| Command::DiscardBlock { build: block.build }));
     }
 }

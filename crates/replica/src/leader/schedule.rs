@@ -3,8 +3,8 @@
 use super::{ClockReading, Head};
 use blockraft_primitives::{BlockTiming, Tick};
 
-/// Delay in milliseconds, from when the node starts serving clients, of a block that became due
-/// while it was down. It is capped at the block time.
+/// The delay of a block that became due while the node was down, in milliseconds. It counts from
+/// when the node starts serving clients, and is capped at the block time.
 const START_PAUSE_MS: u64 = 30_000;
 
 /// Decides when the next block is due. With block time 0, a block is due whenever there is a
@@ -17,12 +17,12 @@ pub(super) struct Schedule {
     due: Option<Tick>,
     /// When an empty block is due; `None` if there are no empty blocks.
     empty_due: Option<Tick>,
-    /// The value of `empty_due` when the last block was begun.
+    /// The value of `empty_due` when the last block was started.
     empty_due_before: Option<Tick>,
-    /// Whether that block was due even without transactions.
+    /// Whether the last started block was due even without transactions.
     was_empty_due: bool,
-    /// Whether that block is proposed even if it is empty, because it was due or a client requested
-    /// it.
+    /// Whether the last started block is proposed even if it is empty, because it was due or a
+    /// client requested it.
     keeps_empty: bool,
     /// When a failed or discarded block is built again.
     retry_at: Option<Tick>,
@@ -64,9 +64,9 @@ impl Schedule {
     /// Changes the intervals, and reschedules the next block relative to the last one. When
     /// switching from block time 0, the first interval starts now.
     pub(super) fn set_timing(&mut self, timing: BlockTiming, now: Tick) {
-        let begins_grid = self.timing.block_time_ms == 0 && timing.block_time_ms > 0;
+        let starts_grid = self.timing.block_time_ms == 0 && timing.block_time_ms > 0;
         let last = self.due.map(|due| {
-            if begins_grid { now } else { Tick(due.0.saturating_sub(self.timing.block_time_ms)) }
+            if starts_grid { now } else { Tick(due.0.saturating_sub(self.timing.block_time_ms)) }
         });
         self.timing = timing;
         if let Some(last) = last {
@@ -106,34 +106,40 @@ impl Schedule {
         self.retry_at = Some(at);
     }
 
-    /// Returns whether to start a block at `now`, and if so advances the schedule. If `requested`
-    /// is set, a client has requested a block, which is due immediately, with or without
-    /// transactions.
-    pub(super) fn begin_block(&mut self, now: Tick, ready: bool, requested: bool) -> bool {
-        let Some(due) = self.due.filter(|_| requested || !self.timing.on_demand) else {
+    /// Returns whether to start a block at `now`, and if so advances the schedule. If
+    /// `is_requested` is set, a client has requested a block, which is due immediately, with or
+    /// without transactions.
+    pub(super) fn begin_block(
+        &mut self,
+        now: Tick,
+        has_executable_txs: bool,
+        is_requested: bool,
+    ) -> bool {
+        let Some(due) = self.due.filter(|_| is_requested || !self.timing.on_demand) else {
             return false;
         };
-        let begin = match self.retry_at {
+        let should_start = match self.retry_at {
             Some(at) => now >= at,
             None => {
                 let is_empty_due = self.empty_due.is_some_and(|due| now >= due);
-                let begin = requested || (now >= due && (ready || is_empty_due));
-                if begin {
+                let should_start =
+                    is_requested || (now >= due && (has_executable_txs || is_empty_due));
+                if should_start {
                     self.was_empty_due = is_empty_due;
                 }
-                begin
+                should_start
             }
         };
-        if begin {
-            self.keeps_empty = requested || (self.was_empty_due && self.empty_due.is_some());
+        if should_start {
+            self.keeps_empty = is_requested || (self.was_empty_due && self.empty_due.is_some());
             self.retry_at = None;
         }
-        if begin && now >= due {
+        if should_start && now >= due {
             self.empty_due_before = self.empty_due;
             let late_ms = now.0 - due.0;
             self.due_after(if late_ms < self.timing.block_time_ms { due } else { now });
         }
-        begin
+        should_start
     }
 
     /// Returns whether a transaction that arrives at `now` makes a block due immediately.
@@ -143,25 +149,26 @@ impl Schedule {
             && self.due.is_some_and(|due| now >= due)
     }
 
-    /// Schedules the blocks that follow one at `last`.
+    /// Schedules the next block and the next empty block, given that the last one was due at
+    /// `last`.
     pub(super) fn due_after(&mut self, last: Tick) {
         self.due = Some(last.after(self.timing.block_time_ms));
         self.empty_due = self.timing.empty_interval_ms().map(|interval_ms| last.after(interval_ms));
     }
 
     /// Returns when the timer should fire, or `None` if only an event can make a block due.
-    pub(super) fn next_wake(&self, ready: bool, requested: bool) -> Option<Tick> {
-        if self.timing.on_demand && !requested {
+    pub(super) fn next_wake(&self, has_executable_txs: bool, is_requested: bool) -> Option<Tick> {
+        if self.timing.on_demand && !is_requested {
             return None;
         }
         // After an empty block was discarded, `empty_due` may be earlier than `due`.
         let empty_due = self.due.zip(self.empty_due).map(|(due, empty_due)| due.max(empty_due));
-        let due = if ready { self.due } else { empty_due };
+        let due = if has_executable_txs { self.due } else { empty_due };
         self.retry_at.or(due)
     }
 
-    /// The next block's timestamp, seconds. Never below the parent's; above it where blocks are a
-    /// second or more apart.
+    /// Returns the next block's timestamp in seconds. It is never below the parent's, and is above
+    /// it if the block time is at least a second.
     pub(super) fn timestamp(&self, now: ClockReading, head: Head) -> u64 {
         let floor = head.timestamp + u64::from(self.timing.block_time_ms >= 1000);
         floor.max(now.unix_ms / 1000)

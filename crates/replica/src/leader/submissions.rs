@@ -8,15 +8,16 @@ use super::{
 use blockraft_primitives::{AdmitBatch, Transaction, limits};
 use blockraft_txpool::{PoolError, Refusal};
 
-/// `Admit` entries in flight at a time: one is being made durable while the next one fills.
+/// The maximum number of `Admit` entries in flight: one is being made durable while the next one
+/// fills.
 const ADMIT_IN_FLIGHT_MAX: usize = 2;
 
 impl Leader {
     /// Removes a submission that has not been proposed yet, and returns whether there was one. No
     /// command refers to it afterwards.
-    pub fn withdraw(&mut self, ticket: Ticket) -> bool {
+    pub fn withdraw(&mut self, submission_id: Ticket) -> bool {
         let Submissions { queue, waiting, .. } = &mut self.submissions;
-        let position = queue.iter().position(|(queued, ..)| *queued == ticket);
+        let position = queue.iter().position(|(queued, ..)| *queued == submission_id);
         let Some((_, transactions, _)) = position.and_then(|at| queue.remove(at)) else {
             return false;
         };
@@ -27,9 +28,9 @@ impl Leader {
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Submissions {
-    /// Submissions that are not proposed yet, as ticket, transactions and size in bytes.
+    /// Submissions that are not proposed yet, as id, transactions and size in bytes.
     queue: WaitingSubmissions,
-    /// Proposed batches, each with its tickets and their transaction counts.
+    /// Proposed batches, each with the ids of its submissions and their transaction counts.
     in_log: ProposedSubmissions,
     /// Total number of transactions in `queue` and `in_log`.
     waiting: usize,
@@ -39,33 +40,37 @@ pub(super) struct Submissions {
 impl Submissions {
     pub(super) fn add(
         &mut self,
-        ticket: Ticket,
+        submission_id: Ticket,
         transactions: Vec<Transaction>,
-        out: &mut Vec<Command>,
+        commands: &mut Vec<Command>,
     ) {
         let bytes = encoded_len(&transactions);
         if transactions.is_empty() {
-            out.push(Command::Reply { ticket, verdicts: Vec::new() });
+            commands.push(Command::Reply { ticket: submission_id, verdicts: Vec::new() });
         } else if !fits_entry(transactions.len(), bytes) {
-            refuse(vec![ticket], Refusal::BatchTooLarge, out);
+            refuse(vec![submission_id], Refusal::BatchTooLarge, commands);
         } else if self.waiting + transactions.len() > limits::SUBMISSION_QUEUE_LEN_MAX {
-            refuse(vec![ticket], Refusal::QueueFull, out);
+            refuse(vec![submission_id], Refusal::QueueFull, commands);
         } else {
             self.waiting += transactions.len();
-            self.queue.push_back((ticket, transactions, bytes));
+            self.queue.push_back((submission_id, transactions, bytes));
         }
     }
 
-    /// Group commit: an entry takes all transactions that have arrived when there is room for it.
-    /// Entries of earlier terms do not count, because their outcome may stay unknown for long.
-    pub(super) fn propose(&mut self, term: u64, out: &mut Vec<Command>) {
+    /// Proposes the queued submissions as a group commit: once another entry may be in flight, it
+    /// takes all transactions that have arrived. Entries of earlier terms do not count, because
+    /// their outcome may stay unknown for long.
+    pub(super) fn propose(&mut self, term: u64, commands: &mut Vec<Command>) {
         let of_term = AdmitId { term, seq: 0 }..=AdmitId { term, seq: u64::MAX };
         let mut in_flight = self.in_log.range(of_term).count();
         while in_flight < ADMIT_IN_FLIGHT_MAX && !self.queue.is_empty() {
             in_flight += 1;
-            let (tickets, transactions) = self.cut();
-            let admit = self.mark_proposed(term, tickets);
-            out.push(Command::ProposeAdmit { admit, batch: AdmitBatch { transactions } });
+            let (submissions, transactions) = self.cut();
+            let proposal_id = self.mark_proposed(term, submissions);
+            commands.push(Command::ProposeAdmit {
+                admit: proposal_id,
+                batch: AdmitBatch { transactions },
+            });
         }
     }
 
@@ -74,84 +79,92 @@ impl Submissions {
         self.waiting == 0
     }
 
-    /// Returns the ticket at the front of the queue.
+    /// Returns the id of the submission at the front of the queue.
     pub(super) fn first_ticket(&self) -> Option<Ticket> {
-        self.queue.front().map(|(ticket, ..)| *ticket)
+        self.queue.front().map(|(submission_id, ..)| *submission_id)
     }
 
     /// Takes the first submission as a batch of its own, which the caller proposes.
     pub(super) fn take_first(&mut self, term: u64) -> Option<(AdmitId, AdmitBatch)> {
-        let (ticket, transactions, _) = self.queue.pop_front()?;
-        let admit = self.mark_proposed(term, vec![(ticket, transactions.len())]);
-        Some((admit, AdmitBatch { transactions }))
+        let (submission_id, transactions, _) = self.queue.pop_front()?;
+        let proposal_id = self.mark_proposed(term, vec![(submission_id, transactions.len())]);
+        Some((proposal_id, AdmitBatch { transactions }))
     }
 
-    fn mark_proposed(&mut self, term: u64, tickets: Vec<(Ticket, usize)>) -> AdmitId {
-        let admit = AdmitId { term, seq: self.seq };
+    fn mark_proposed(&mut self, term: u64, submissions: Vec<(Ticket, usize)>) -> AdmitId {
+        let proposal_id = AdmitId { term, seq: self.seq };
         self.seq += 1;
-        self.in_log.insert(admit, tickets);
-        admit
+        self.in_log.insert(proposal_id, submissions);
+        proposal_id
     }
 
     /// Takes as many whole submissions from the queue as fit into one entry. The first one always
     /// fits.
     fn cut(&mut self) -> (Vec<(Ticket, usize)>, Vec<Transaction>) {
-        let mut tickets = Vec::new();
+        let mut submissions = Vec::new();
         let mut batch = Vec::new();
         let mut batch_bytes = 0;
         while let Some((_, transactions, bytes)) = self.queue.front()
             && fits_entry(batch.len() + transactions.len(), batch_bytes + bytes)
-            && let Some((ticket, transactions, bytes)) = self.queue.pop_front()
+            && let Some((submission_id, transactions, bytes)) = self.queue.pop_front()
         {
             batch_bytes += bytes;
-            tickets.push((ticket, transactions.len()));
+            submissions.push((submission_id, transactions.len()));
             batch.extend(transactions);
         }
-        (tickets, batch)
+        (submissions, batch)
     }
 
     pub(super) fn on_applied(
         &mut self,
-        admit: AdmitId,
+        proposal_id: AdmitId,
         verdicts: Vec<Result<(), PoolError>>,
-        out: &mut Vec<Command>,
+        commands: &mut Vec<Command>,
     ) {
-        let Some(tickets) = self.in_log.remove(&admit) else { return };
-        let expected: usize = tickets.iter().map(|(_, count)| count).sum();
+        let Some(submissions) = self.in_log.remove(&proposal_id) else { return };
+        let expected: usize = submissions.iter().map(|(_, count)| count).sum();
         assert_eq!(verdicts.len(), expected, "a verdict on each transaction of the batch");
         self.waiting -= expected;
         let mut verdicts = verdicts.into_iter();
-        for (ticket, count) in tickets {
+        for (submission_id, count) in submissions {
             let verdicts = verdicts.by_ref().take(count).collect();
-            out.push(Command::Reply { ticket, verdicts });
+            commands.push(Command::Reply { ticket: submission_id, verdicts });
         }
     }
 
     pub(super) fn on_failed(
         &mut self,
-        admit: AdmitId,
+        proposal_id: AdmitId,
         failure: ProposalFailure,
-        out: &mut Vec<Command>,
+        commands: &mut Vec<Command>,
     ) {
-        let Some(tickets) = self.in_log.remove(&admit) else { return };
-        self.waiting -= tickets.iter().map(|(_, count)| count).sum::<usize>();
+        let Some(submissions) = self.in_log.remove(&proposal_id) else { return };
+        self.waiting -= submissions.iter().map(|(_, count)| count).sum::<usize>();
         let refusal = match failure {
             ProposalFailure::NotProposed { leader } => Refusal::NotLeader { leader },
             ProposalFailure::Unknown => Refusal::OutcomeUnknown,
         };
-        refuse(tickets.into_iter().map(|(ticket, _)| ticket).collect(), refusal, out);
+        refuse(
+            submissions.into_iter().map(|(submission_id, _)| submission_id).collect(),
+            refusal,
+            commands,
+        );
     }
 
     /// Refuses the queued submissions. Proposed ones keep waiting for their outcome.
-    pub(super) fn refuse_queued(&mut self, refusal: Refusal, out: &mut Vec<Command>) {
+    pub(super) fn refuse_queued(&mut self, refusal: Refusal, commands: &mut Vec<Command>) {
         let queue = std::mem::take(&mut self.queue);
         self.waiting -= queue.iter().map(|(_, transactions, _)| transactions.len()).sum::<usize>();
         if !queue.is_empty() {
-            refuse(queue.into_iter().map(|(ticket, ..)| ticket).collect(), refusal, out);
+            refuse(
+                queue.into_iter().map(|(submission_id, ..)| submission_id).collect(),
+                refusal,
+                commands,
+            );
         }
     }
 }
 
-fn refuse(tickets: Vec<Ticket>, refusal: Refusal, out: &mut Vec<Command>) {
-    out.push(Command::Refuse { tickets, refusal });
+fn refuse(submission_ids: Vec<Ticket>, refusal: Refusal, commands: &mut Vec<Command>) {
+    commands.push(Command::Refuse { tickets: submission_ids, refusal });
 }

@@ -18,8 +18,8 @@ enum Step {
     Submit {
         count: u64,
     },
-    /// Completes the shell's pending job at index `at` with `outcome`. If `keep` is set, the job
-    /// stays pending and may complete again.
+    /// Completes the driver's pending job at index `at` with `outcome`. If `keep` is set, the job
+    /// may complete again.
     Finish {
         at: prop::sample::Index,
         outcome: u8,
@@ -55,16 +55,16 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// A job that the shell has in progress.
+/// A job that the test driver has in progress.
 #[derive(Clone, Debug, PartialEq)]
 enum Job {
     Admit(AdmitId, usize),
     Build(BuildId),
-    /// In the order of the log.
+    /// A proposed block. These jobs are in log order.
     Block(BuildId),
 }
 
-/// A block that was begun.
+/// A block whose build was started.
 #[derive(Clone, Copy, Debug)]
 struct BuiltBlock {
     parent: B256,
@@ -122,7 +122,7 @@ impl Shell {
         ClockReading { tick: Tick(self.now), unix_ms: 1_000_000 + self.now }
     }
 
-    /// Carries out the commands that follow from a report, and checks the invariants.
+    /// Performs the commands that follow from a report, and checks the invariants.
     fn advance(&mut self) {
         for command in self.leader.advance(self.clock()) {
             self.carry_out(command);
@@ -130,10 +130,10 @@ impl Shell {
         let term = self.term;
         let admits = self.jobs.iter().filter(|j| matches!(j, Job::Admit(a, _) if a.term == term));
         assert!(admits.count() <= 2, "group commit");
-        let alive = |build: &BuildId| build.term == term && !self.begun[build].void;
-        let builds = self.jobs.iter().filter(|j| matches!(j, Job::Build(b) if alive(b)));
+        let is_live = |build: &BuildId| build.term == term && !self.begun[build].void;
+        let builds = self.jobs.iter().filter(|j| matches!(j, Job::Build(b) if is_live(b)));
         assert!(builds.count() <= 1, "one block is built at a time");
-        let blocks = self.jobs.iter().filter(|j| matches!(j, Job::Block(b) if alive(b)));
+        let blocks = self.jobs.iter().filter(|j| matches!(j, Job::Block(b) if is_live(b)));
         assert!(blocks.count() <= limits::PIPELINE_BLOCK_COUNT_MAX, "the pipeline is bounded");
         assert!(self.leader.leading_term().is_none_or(|t| t == term && self.caught_up));
     }
@@ -197,11 +197,11 @@ impl Shell {
             }
             Command::MakeRoom { is_idle } => {
                 let term = self.term;
-                let alive = |build: &BuildId| build.term == term && !self.begun[build].void;
-                let on_its_way =
-                    |job: &Job| matches!(job, Job::Build(b) | Job::Block(b) if alive(b));
+                let is_live = |build: &BuildId| build.term == term && !self.begun[build].void;
+                let is_in_flight =
+                    |job: &Job| matches!(job, Job::Build(b) | Job::Block(b) if is_live(b));
                 assert!(self.caught_up && self.is_fit);
-                assert!(!is_idle || !self.jobs.iter().any(on_its_way));
+                assert!(!is_idle || !self.jobs.iter().any(is_in_flight));
             }
             Command::StepDown { term } => assert_eq!(term, self.term),
         }
@@ -209,33 +209,35 @@ impl Shell {
 
     /// Returns the parent of a block that starts now.
     fn tip(&self) -> Head {
-        let alive = |build: &BuildId| build.term == self.term && !self.begun[build].void;
+        let is_live = |build: &BuildId| build.term == self.term && !self.begun[build].void;
         let last = self.jobs.iter().rev().find_map(|job| match job {
-            Job::Block(build) if alive(build) => Some(self.begun[build].head),
+            Job::Block(build) if is_live(build) => Some(self.begun[build].head),
             _ => None,
         });
         last.unwrap_or(self.head)
     }
 
-    /// Voids a block that the log has refused, and the blocks on it.
+    /// Marks a block and its descendants as rejected by the log.
     fn refuse(&mut self, build: BuildId) {
         let BuiltBlock { parent, head, .. } = self.begun[&build];
         self.begun.get_mut(&build).unwrap().void = true;
         self.on_parent.remove(&(build.term, parent));
-        let on_it: Vec<BuildId> = self
+        let children: Vec<BuildId> = self
             .begun
             .iter()
             .filter(|(_, begun)| begun.parent == head.hash && !begun.void)
             .map(|(build, _)| *build)
             .collect();
-        on_it.into_iter().for_each(|build| self.refuse(build));
+        children.into_iter().for_each(|build| self.refuse(build));
     }
 
     fn run(&mut self, step: Step) {
         match step {
             Step::Elect => {
                 self.term += 1;
-                (self.leads, self.caught_up, self.timer) = (true, false, None);
+                self.leads = true;
+                self.caught_up = false;
+                self.timer = None;
                 self.leader.on_elected(self.term);
                 self.advance();
             }
@@ -248,7 +250,9 @@ impl Shell {
                 }
             }
             Step::Depose => {
-                (self.leads, self.caught_up, self.timer) = (false, false, None);
+                self.leads = false;
+                self.caught_up = false;
+                self.timer = None;
                 self.leader.on_deposed(Some(9));
                 self.advance();
             }
@@ -298,7 +302,7 @@ impl Shell {
         self.advance();
     }
 
-    /// Blocks that were proposed before may have been committed.
+    /// Applies the blocks that were proposed in earlier terms, since they may have been committed.
     fn apply_blocks_of_old_terms(&mut self) {
         for job in self.jobs.clone() {
             if let Job::Block(build) = job
@@ -406,8 +410,8 @@ impl Shell {
         self.now = until;
     }
 
-    /// Completes all pending work, after which every ticket must have a reply and a leader must
-    /// build blocks.
+    /// Completes all pending work, after which every submission must have a response and a leader
+    /// must build blocks.
     fn settle(&mut self) {
         self.run(Step::Fitness(true));
         self.run(Step::Elect);
@@ -435,7 +439,7 @@ impl Shell {
     }
 }
 
-/// Returns a leader of term 1 that has passed its barrier, and has yet to begin the first of the
+/// Returns a leader of term 1 that has passed its barrier, and has yet to start the first of the
 /// requested blocks.
 fn leader_with_requests(head: Head, blocks: u64, now: ClockReading) -> Leader {
     let mut leader = Leader::new(0, head);
@@ -500,10 +504,10 @@ proptest! {
         interval_ms in prop::sample::select(vec![0, 200, 1000]),
         steps in prop::collection::vec(step(), 1..120),
     ) {
-        let mut shell = Shell::new(interval_ms);
+        let mut driver = Shell::new(interval_ms);
         for step in steps {
-            shell.run(step);
+            driver.run(step);
         }
-        shell.settle();
+        driver.settle();
     }
 }

@@ -14,26 +14,26 @@ use blockraft_txpool::Priority;
 use std::collections::BTreeMap;
 
 impl BlockPlan<'_> {
-    /// Makes the order's batch the candidates, if it has one. Their ids are their positions in the
-    /// batch.
+    /// Uses the request's instant batch as the block's candidates, if the request has one. Their
+    /// ids are their positions in the batch.
     ///
     /// # Errors
     /// [`ReplicaError::BatchNeedsPool`] if the pool could refuse, reorder or add a transaction.
     pub fn select_batch(
         &mut self,
         chain: &impl ChainView,
-        order: &BuildOrder,
+        request: &BuildOrder,
         cut: Cut,
     ) -> Result<(), ReplicaError> {
-        let Some(batch) = &order.batch else { return Ok(()) };
-        let is_alone = self.candidates.is_empty() && self.dropped.is_empty() && {
+        let Some(batch) = &request.batch else { return Ok(()) };
+        let is_independent_of_pool = self.candidates.is_empty() && self.dropped.is_empty() && {
             let pool = chain.pool();
             batch.iter().all(|tx| pool.next_nonce(tx.signer()).is_none())
         };
         let priority = Priority::of(self.settings.spec(), &self.overrides.controls);
         // The settings may have changed since the batch was prechecked. A change after `pool_index`
         // makes the block stale.
-        let is_includable = is_alone
+        let is_includable = is_independent_of_pool
             && matches!(cut, Cut::First(count) if count >= batch.len())
             && keeps_order(priority, batch)
             && precheck(chain, batch.clone())?.refused_count() == 0
@@ -48,7 +48,7 @@ impl BlockPlan<'_> {
 }
 
 impl BuildOrder {
-    /// Checks that the executed block consists of the order's batch, if it has one.
+    /// Checks that the executed block consists of the request's instant batch, if it has one.
     ///
     /// # Errors
     /// [`ReplicaError::BatchNeedsPool`] if execution has skipped or dropped a transaction.

@@ -1,4 +1,5 @@
-//! The producer's part in instant blocks: which batches qualify, their entry, and its outcome.
+//! Instant blocks in the producer: which batches qualify, how their entry is proposed, and how its
+//! outcome is reported.
 
 use super::{Action, Context, Producer, ProposalId};
 use crate::{
@@ -12,56 +13,60 @@ use blockraft_primitives::{
 };
 
 impl<C> Producer<C> {
-    /// Returns whether to build a block from the batch before it is admitted. `last_index` is the
-    /// end of this member's log.
+    /// Returns whether to build a block from the batch before it is admitted. `last_log_index` is
+    /// the end of this member's log.
     pub(super) fn is_instant<V: ChainView>(
         &self,
         cx: &Context<'_, V, C>,
         batch: &[Transaction],
-        last_index: u64,
+        last_log_index: u64,
     ) -> bool {
         self.builds_from_batches
             && self.leader.can_begin_instant_block(cx.now.tick)
             && is_small(batch)
             && cx.chain.settings().version() >= ClusterVersion::V3
-            && last_index <= applied_index(cx.chain)
+            && last_log_index <= applied_index(cx.chain)
             && !self.has_executable(cx.chain)
     }
 
     pub(super) fn propose_instant_block<V: ChainView>(
         &mut self,
         cx: &mut Context<'_, V, C>,
-        admit: AdmitId,
+        proposal_id: AdmitId,
         batch: AdmitBatch,
-        build: BuildId,
+        build_id: BuildId,
     ) {
-        let (_, mut block) = self.mark_proposed(build);
+        let (_, mut block) = self.mark_proposed(build_id);
         block.transactions.clear();
-        let id = Some(ProposalId::InstantBlock { admit, build, count: batch.transactions.len() });
+        let id = Some(ProposalId::InstantBlock {
+            admit: proposal_id,
+            build: build_id,
+            count: batch.transactions.len(),
+        });
         let entry = LogEntry::InstantBlock(Box::new(InstantBlockEntry { batch, block: *block }));
         cx.actions.push(Action::Propose { id, bytes: entry.encode(), entry });
     }
 
-    /// Reports the outcome of an `InstantBlock` entry with `count` transactions as those of its
-    /// batch and its block.
+    /// Reports the outcome of an `InstantBlock` entry to the leader as two outcomes: that of its
+    /// block, and that of its batch.
     pub(super) fn on_instant_block<V: ChainView>(
         &mut self,
         cx: &mut Context<'_, V, C>,
-        admit: AdmitId,
-        count: usize,
-        build: BuildId,
+        proposal_id: AdmitId,
+        tx_count: usize,
+        build_id: BuildId,
         outcome: Result<EntryResult, ProposalFailure>,
     ) {
         let (verdicts, block) = match outcome {
             Ok(EntryResult::AdmittedWithoutBlock { verdicts, rejection }) => {
                 (Ok(verdicts), Ok(EntryResult::Rejected(rejection)))
             }
-            Ok(result) if result.is_accepted() => (Ok(vec![Ok(()); count]), Ok(result)),
+            Ok(result) if result.is_accepted() => (Ok(vec![Ok(()); tx_count]), Ok(result)),
             Ok(result) => (Err(ProposalFailure::Unknown), Ok(result)),
             Err(failure) => (Err(failure), Err(failure)),
         };
-        self.on_block(cx, build, block);
-        self.on_admit(cx, admit, verdicts);
+        self.on_block(cx, build_id, block);
+        self.on_admit(cx, proposal_id, verdicts);
     }
 }
 

@@ -1,8 +1,8 @@
 //! Scenarios of the leader's state machine: `testdata/leader/*.txt`.
 //!
-//! A line `> TICK EVENT key=value ...` is an event; what follows is what the machine commands.
-//! Lines with `#` explain. `UPDATE_EXPECT=1` rewrites the commands; the diff is then reviewed. The
-//! wall clock runs with the ticks from `unix_ms` on, which `start` and `clock` set.
+//! A line `> TICK EVENT key=value ...` is an event, and the lines after it are the expected
+//! commands. Lines with `#` are comments. `UPDATE_EXPECT=1` rewrites the commands; the diff is then
+//! reviewed. The wall clock runs with the ticks from `unix_ms` on, which `start` and `clock` set.
 
 use alloy_consensus::{Signed, Transaction as _, TxEnvelope, TxLegacy, transaction::Recovered};
 use alloy_primitives::{Address, Signature, keccak256};
@@ -202,7 +202,8 @@ fn head(number: u64, timestamp: u64) -> Head {
     Head { number, hash: keccak256(number.to_be_bytes()), timestamp }
 }
 
-/// `ok`, `known` or `full`, comma separated, each with `*N` to repeat it.
+/// Parses a comma-separated list of the verdicts `ok`, `known` and `full`, each with `*N` to repeat
+/// it.
 fn verdicts_of(line: &Line) -> Vec<Result<(), PoolError>> {
     let verdicts = line.text("verdicts").split(',').flat_map(|word| {
         let (name, count) = word.split_once('*').unwrap_or((word, "1"));
@@ -274,7 +275,7 @@ fn show(command: &Command) -> String {
     }
 }
 
-/// Each run of a ticket's transactions as `ticket:first-last`.
+/// Formats each submission's consecutive transactions as `id:first-last`.
 fn show_batch(batch: &AdmitBatch) -> String {
     let mut runs: Vec<(u64, u64, u64)> = Vec::new();
     for tx in &batch.transactions {

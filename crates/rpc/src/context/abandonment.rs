@@ -1,4 +1,4 @@
-//! Cancels the reads of an HTTP client that has left.
+//! Cancels the reads of an HTTP client that has disconnected.
 //!
 //! A closed connection looks like one whose client has only finished sending, and still waits for
 //! its response (RFC 9112, 9.6). So a read is cancelled only after a grace period, and only while
@@ -13,30 +13,35 @@ use std::{cell::Cell, sync::Arc, time::Duration};
 
 /// How long the reads of a request continue after the end of its connection's input.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
-/// Time between two checks of a running or queued read.
+/// Interval between checks of whether the client of a running or queued read has disconnected.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 tokio::task_local! {
     static REQUEST: Request;
 }
 
+/// Tracks whether the client has abandoned the running HTTP request.
 struct Request {
     connection: Arc<Connection>,
-    /// Stays set, so that the remaining reads of a batch do not start when the contention ends.
+    /// Whether the request was found abandoned. It stays set, so that the remaining reads of a
+    /// batch do not start when the contention ends.
     is_cancelled: Cell<bool>,
 }
 
 impl Request {
     fn is_abandoned(&self, workers: &Workers) -> bool {
         let closed_at = self.connection.input_closed_at.get();
-        if closed_at.is_some_and(|at| at.elapsed() >= GRACE_PERIOD) && workers.is_contended() {
+        if closed_at.is_some_and(|closed_at| closed_at.elapsed() >= GRACE_PERIOD)
+            && workers.is_contended()
+        {
             self.is_cancelled.set(true);
         }
         self.is_cancelled.get()
     }
 }
 
-/// Runs the calls of an HTTP request that arrived on `connection`.
+/// Runs the calls of an HTTP request that arrived on `connection`, in the scope that
+/// [`unless_abandoned`] checks.
 pub(crate) fn run_for<F: Future>(
     connection: Arc<Connection>,
     calls: F,

@@ -26,7 +26,7 @@ impl FromStr for AdminKey {
 }
 
 impl AdminKey {
-    /// Returns whether a request has the key.
+    /// Returns whether an HTTP request carries this admin key.
     pub(crate) fn is_in<B>(&self, request: &http::Request<B>) -> bool {
         self.0.is_in(request)
     }

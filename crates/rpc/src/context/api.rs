@@ -1,4 +1,4 @@
-//! The state that all methods share.
+//! The state that all RPC methods share.
 
 use crate::{
     config::RpcConfig,
@@ -29,9 +29,9 @@ use tokio::{
     time::Instant,
 };
 
-/// Changes of the head that may wait for one subscriber.
+/// The maximum number of head changes queued for one subscriber.
 const HEAD_QUEUE_LEN_MAX: usize = 1024;
-/// Batches of admitted transactions that may wait for one subscriber.
+/// The maximum number of batches of admitted transactions queued for one subscriber.
 const ARRIVAL_QUEUE_LEN_MAX: usize = 16 * 1024;
 
 /// The first argument of every method: the node's [`RpcContext`], and the server's own threads,
@@ -39,7 +39,7 @@ const ARRIVAL_QUEUE_LEN_MAX: usize = 16 * 1024;
 pub(crate) struct Api {
     node: RpcContext,
     pub(crate) rules: RpcRules,
-    /// One permit for each transaction that waits for its verdict.
+    /// One permit for each transaction that waits for the result of its admission.
     pub(crate) submission_room: Semaphore,
     /// The safe and finalized blocks; `None` unless a consensus client drives the chain.
     finality: Option<watch::Receiver<Finality>>,
@@ -48,11 +48,11 @@ pub(crate) struct Api {
     /// Namespaces that are served; all when empty.
     pub(crate) namespaces: Vec<String>,
     pub(crate) client_version: String,
-    /// The program that hosts tracers in JavaScript.
+    /// The program that runs JavaScript tracers.
     pub(crate) script_host: Option<PathBuf>,
     /// The time limit of a `debug_trace*` request. The default depends on the kind of chain.
     pub(crate) trace_timeout: Option<Duration>,
-    /// The terminal of a development node.
+    /// Sends activity lines to the terminal of a development node.
     pub(crate) activity: Option<mpsc::Sender<ActivityLine>>,
     /// Cache of the suggested tip, by the hash of the head.
     pub(crate) tip_at: Mutex<Option<(B256, u128)>>,
@@ -81,13 +81,13 @@ impl Deref for Api {
 }
 
 impl Api {
-    /// Blocking work will run on the blocking threads of the configured runtime, or else of the
-    /// current one.
+    /// Creates the shared state. Blocking work will run on the blocking threads of the configured
+    /// runtime, or else of the current one.
     pub(crate) fn new(config: &RpcConfig, node: RpcContext, rules: RpcRules) -> Self {
-        let reads = config.read_worker_count;
-        let calls = config.call_worker_count;
+        let read_worker_count = config.read_worker_count;
+        let call_worker_count = config.call_worker_count;
         let runtime = config.runtime.clone().unwrap_or_else(Handle::current);
-        let mut workers = Workers::new(runtime, reads, calls);
+        let mut workers = Workers::new(runtime, read_worker_count, call_worker_count);
         workers.has_long_calls = rules.calls.may_run_long;
         Self {
             caches: Caches::new(),
@@ -121,11 +121,11 @@ impl Api {
         self.store.settings().spec().clone()
     }
 
-    /// Whether methods of this namespace are served. Those that describe the others always are, as
-    /// in geth.
+    /// Whether methods of this namespace are served. The `rpc` namespace, which lists the others,
+    /// always is, as in geth.
     pub(crate) fn serves(&self, namespace: &str) -> bool {
-        let is_named = |name: &String| name == namespace;
-        namespace == "rpc" || self.namespaces.is_empty() || self.namespaces.iter().any(is_named)
+        let is_namespace = |name: &String| name == namespace;
+        namespace == "rpc" || self.namespaces.is_empty() || self.namespaces.iter().any(is_namespace)
     }
 
     /// The cluster's options for the next block.
@@ -186,9 +186,10 @@ impl Api {
     pub(crate) fn accounts(&self) -> Vec<Address> {
         let mut accounts = self.wallet.addresses();
         let development = self.store.development();
-        let named = development.controls.impersonated.iter().copied();
-        let named: Vec<Address> = named.filter(|address| !accounts.contains(address)).collect();
-        accounts.extend(named);
+        let impersonated = development.controls.impersonated.iter().copied();
+        let keyless: Vec<Address> =
+            impersonated.filter(|address| !accounts.contains(address)).collect();
+        accounts.extend(keyless);
         accounts
     }
 
@@ -197,14 +198,14 @@ impl Api {
         self.print_lines(console.into_iter().map(|text| ActivityKind::Console.line(text)));
     }
 
-    /// Sends lines to the terminal, and drops those that it has no room for.
+    /// Sends lines to the terminal, and drops those that do not fit into its queue.
     pub(crate) fn print_lines(&self, lines: impl IntoIterator<Item = ActivityLine>) {
         if let Some(terminal) = &self.activity {
             lines.into_iter().for_each(|line| drop(terminal.try_send(line)));
         }
     }
 
-    /// Whether the genesis asks for a chain without fees.
+    /// Whether the chain is configured to charge no fees.
     pub(crate) fn is_gasless(&self) -> bool {
         self.next_options().gasless
     }

@@ -16,7 +16,8 @@ use blockraft_primitives::{Finality, SealedBlock, StateError};
 use blockraft_storage::StateView;
 use std::sync::Arc;
 
-/// Gas of blocks that are read and shown in microseconds: it bounds their transactions.
+/// The maximum gas used by a block that counts as small. Gas bounds the number of transactions, so
+/// such a block is read and encoded in microseconds.
 pub(crate) const SHORT_BLOCK_GAS_MAX: u64 = 256 * 21_000;
 
 /// The state at a block, and the block's header.
@@ -25,7 +26,7 @@ pub(crate) struct BlockState {
     pub(crate) view: StateView,
 }
 
-/// Fails for `pending`, on behalf of a method that needs the state trie of its block.
+/// Returns an error if `id` is `pending`. Methods that need a block's state trie call this.
 pub(crate) fn refuse_pending(id: BlockId) -> RpcResult<()> {
     if id.is_pending() {
         return Err(RpcError::server("the pending block has no state root"));
@@ -49,8 +50,9 @@ impl Api {
         }
     }
 
-    /// The number of a block that a consensus client named; one that no block has before it named
-    /// any. On a chain with a `safe_depth` it is `epochs` times that depth behind the head.
+    /// Returns the number of the safe or finalized block, or `u64::MAX` if the consensus client has
+    /// not set it yet. On a chain with a `safe_depth`, the block is `epochs` times that depth
+    /// behind the head.
     fn finality_number(&self, head: u64, epochs: u64, hash: impl FnOnce(&Finality) -> B256) -> u64 {
         if let Some(depth) = self.spec().rules().safe_depth
             && !self.store.settings().is_following()
@@ -63,16 +65,16 @@ impl Api {
         self.store.number_of(&hash).ok().flatten().unwrap_or(u64::MAX)
     }
 
-    /// Returns whether a block is the chain's first, which no transaction made. A development chain
-    /// may begin at any number.
+    /// Returns whether a block is the genesis block, whose state no transaction produced. A
+    /// development chain may start at any number.
     pub(crate) fn is_genesis(&self, number: u64) -> bool {
         let genesis = self.store.genesis();
-        let continues_another =
+        let continues_another_chain =
             genesis.options.fork.is_some() || genesis.options.first_header.is_some();
-        number == if continues_another { 0 } else { genesis.header.number }
+        number == if continues_another_chain { 0 } else { genesis.header.number }
     }
 
-    /// The block's number; `None` where there is no such block.
+    /// Resolves a block id to a number; `None` if there is no such block.
     pub(crate) fn known_number(&self, id: BlockId) -> RpcResult<Option<u64>> {
         match id {
             // All stored blocks are canonical, so `requireCanonical` has no effect.
@@ -84,7 +86,7 @@ impl Api {
         }
     }
 
-    /// The block; `None` where there is no such block. Blocking for `pending`.
+    /// Returns the block with this id; `None` if there is no such block. Blocking for `pending`.
     pub(crate) fn block(&self, id: BlockId) -> RpcResult<Option<Arc<SealedBlock>>> {
         if id.is_pending() {
             return self.pending_block().map(Some);
@@ -95,7 +97,8 @@ impl Api {
         }
     }
 
-    /// The header; `None` where there is no such block. Blocking for `pending`.
+    /// Returns the header of the block with this id; `None` if there is no such block. Blocking for
+    /// `pending`.
     pub(crate) fn header(&self, id: BlockId) -> RpcResult<Option<Sealed<Header>>> {
         if id.is_pending() {
             return Ok(Some(self.pending_block()?.header.clone()));
@@ -103,7 +106,7 @@ impl Api {
         self.stored_header(id)
     }
 
-    /// As [`Self::header`], but `pending` is the head.
+    /// Returns a header from the store. Unlike [`Self::header`], it resolves `pending` to the head.
     pub(crate) fn stored_header(&self, id: BlockId) -> RpcResult<Option<Sealed<Header>>> {
         match self.known_number(id)? {
             Some(number) => Ok(self.store.header(number)?),

@@ -8,18 +8,18 @@ use blockraft_primitives::limits::{RPC_FEE_CACHE_BYTES_MAX, RPC_REPLAY_CACHE_BYT
 use blockraft_storage::{Cache, HistoryVersion};
 use parking_lot::RwLock;
 
-/// The caches of one server.
+/// The caches of one RPC server's read methods.
 pub(crate) struct Caches {
-    /// Analysed code. Blocks have their own cache, so that calls neither evict their code nor hold
-    /// their lock.
+    /// Analysed bytecode for calls. Block execution has a separate cache, so that calls neither
+    /// evict its code nor hold its lock.
     pub(crate) code: CodeCache,
     /// The distinct tips of a block in ascending order, each with the gas used at that tip or less.
     pub(crate) tips: Cache<B256, Vec<(u128, u64)>>,
-    /// The rewards of a block, by the bits of the percentiles. Far more blocks fit here than in
-    /// `tips`.
+    /// The `eth_feeHistory` rewards, by block hash and the bit patterns of the requested
+    /// percentiles. Far more blocks fit here than in `tips`.
     pub(crate) rewards: Cache<(B256, Vec<u64>), Vec<u128>>,
-    /// The writes of replayed transactions, by block. The hash alone is not enough: after a revert
-    /// or a reset, test methods can produce the same block from another state.
+    /// The writes of re-executed transactions, by block. The hash alone is not enough: after a
+    /// revert or a reset, test methods can produce the same block from another state.
     pub(crate) replays: Cache<(B256, HistoryVersion), RwLock<BlockWrites>>,
 }
 

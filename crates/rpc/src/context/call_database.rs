@@ -17,7 +17,7 @@ use revm::{
 };
 use std::sync::Arc;
 
-/// A read-only revm database.
+/// The read-only revm database of calls and traces.
 #[derive(Clone, Debug)]
 pub(crate) struct CallDatabase {
     state: StateDatabase<StateView>,
@@ -27,25 +27,25 @@ pub(crate) struct CallDatabase {
 }
 
 impl CallDatabase {
-    pub(crate) fn new(api: &Api, view: StateView, fork: SpecId) -> Self {
+    pub(crate) fn new(api: &Api, view: StateView, spec_id: SpecId) -> Self {
         // A forked chain must observe every read, to fetch and log the values that a transaction
         // needs.
-        let code = view.forked_hash().is_none().then(|| api.caches.code.clone());
-        Self { state: StateDatabase::new(view, fork), code, replayed: None }
+        let code_cache = view.forked_hash().is_none().then(|| api.caches.code.clone());
+        Self { state: StateDatabase::new(view, spec_id), code: code_cache, replayed: None }
     }
 
-    /// Returns the state after the block, without replayed transactions.
+    /// Returns the state after the block, without the writes of re-executed transactions.
     pub(crate) fn reader(&self) -> &StateView {
         self.state.reader()
     }
 
     /// Makes the first `count` transactions of `writes` visible.
-    pub(crate) fn resume(&mut self, writes: Arc<RwLock<BlockWrites>>, count: usize) {
-        self.replayed = Some((writes, count));
+    pub(crate) fn resume(&mut self, writes: Arc<RwLock<BlockWrites>>, tx_count: usize) {
+        self.replayed = Some((writes, tx_count));
     }
 
     fn replayed<T>(&self, read: impl FnOnce(&BlockWrites, usize) -> Option<T>) -> Option<T> {
-        self.replayed.as_ref().and_then(|(writes, count)| read(&writes.read(), *count))
+        self.replayed.as_ref().and_then(|(writes, tx_count)| read(&writes.read(), *tx_count))
     }
 }
 
@@ -53,8 +53,8 @@ impl DatabaseRef for CallDatabase {
     type Error = DatabaseError;
 
     fn basic_ref(&self, address: Address) -> Result<Option<AccountInfo>, DatabaseError> {
-        let written = self.replayed(|writes, count| {
-            Some(writes.accounts.get(&address)?.info.at(count)?.1.clone())
+        let written = self.replayed(|writes, tx_count| {
+            Some(writes.accounts.get(&address)?.info.at(tx_count)?.1.clone())
         });
         written.map_or_else(|| self.state.basic_ref(address), Ok)
     }
@@ -69,7 +69,7 @@ impl DatabaseRef for CallDatabase {
 
     fn storage_ref(&self, address: Address, slot: U256) -> Result<U256, DatabaseError> {
         let written =
-            self.replayed(|writes, count| writes.accounts.get(&address)?.slot(&slot, count));
+            self.replayed(|writes, tx_count| writes.accounts.get(&address)?.slot(&slot, tx_count));
         written.map_or_else(|| self.state.storage_ref(address, slot), Ok)
     }
 
@@ -78,13 +78,13 @@ impl DatabaseRef for CallDatabase {
     }
 }
 
-/// Every value that the first transactions of a block wrote, which gives the state before any of
-/// them.
+/// The versioned writes of a block's first transactions, from which the state before any one of
+/// them can be read.
 #[derive(Debug, Default)]
 pub(crate) struct BlockWrites {
     /// The number of recorded transactions.
     pub(crate) count: usize,
-    /// The estimated memory.
+    /// The estimated memory use of the recorded writes, in bytes.
     pub(crate) bytes: usize,
     accounts: AddressMap<AccountWrites>,
     codes: B256Map<Bytecode>,
@@ -126,8 +126,9 @@ impl BlockWrites {
             if account.is_selfdestructed() {
                 self.write(*address, None, true, std::iter::empty());
             } else {
-                let slots =
-                    account.changed_storage_slots().map(|(slot, it)| (*slot, it.present_value()));
+                let slots = account
+                    .changed_storage_slots()
+                    .map(|(slot, value)| (*slot, value.present_value()));
                 self.write(*address, Some(&account.info), account.is_created(), slots);
             }
         }
@@ -167,9 +168,9 @@ impl BlockWrites {
 
 impl AccountWrites {
     /// Returns a slot after `count` transactions; `None` if they have not changed it.
-    fn slot(&self, slot: &U256, count: usize) -> Option<U256> {
-        let wiped = self.wipes.at(count).map(|(version, ())| *version);
-        match self.slots.get(slot).and_then(|versions| versions.at(count)) {
+    fn slot(&self, slot: &U256, tx_count: usize) -> Option<U256> {
+        let wiped = self.wipes.at(tx_count).map(|(version, ())| *version);
+        match self.slots.get(slot).and_then(|versions| versions.at(tx_count)) {
             Some((version, value)) if Some(*version) >= wiped => Some(*value),
             _ => wiped.map(|_| U256::ZERO),
         }
@@ -178,8 +179,8 @@ impl AccountWrites {
 
 impl<T> Versions<T> {
     /// Returns the version that is visible after `count` transactions.
-    fn at(&self, count: usize) -> Option<&(usize, T)> {
-        self.0[..self.0.partition_point(|(version, _)| *version <= count)].last()
+    fn at(&self, tx_count: usize) -> Option<&(usize, T)> {
+        self.0[..self.0.partition_point(|(version, _)| *version <= tx_count)].last()
     }
 
     /// Adds a version, and returns the bytes that this has allocated.

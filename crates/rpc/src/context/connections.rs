@@ -16,32 +16,32 @@ use std::{
 use tokio::{sync::Semaphore, time::Instant};
 use tokio_util::sync::CancellationToken;
 
-/// Size from which a request or response counts against the memory budget, bytes.
+/// The size in bytes from which a request or response counts against the port's memory budget.
 pub(crate) const LONG_BYTES: usize = 64 * 1024;
 /// A client that reads nothing for this long is evicted when memory is needed.
 const STALLED: Duration = Duration::from_secs(2);
 /// How long a response may wait for memory. Stalled clients are evicted by then.
 const MEMORY_WAIT: Duration = Duration::from_secs(3);
-/// Pause between two attempts to get memory.
+/// Interval between attempts to reserve memory.
 const MEMORY_RETRY: Duration = Duration::from_millis(20);
-/// Pause between two searches for clients that do not read.
+/// Minimum interval between scans for stalled clients.
 const SEARCH_PAUSE_MS: u64 = 100;
 /// Per-client buffer limit once the port's memory budget is half used.
 const CROWDED_BYTES_MAX: usize = 64 * 1024;
-/// Responses that may wait for memory at a time.
+/// The maximum number of responses that wait for memory at the same time.
 const MEMORY_WAITER_COUNT_MAX: usize = 8;
 
-/// All connections of a port.
+/// The open client connections of an RPC port, and their shared memory budget.
 pub(crate) struct Connections {
     count_max: usize,
-    /// Cancelled when all connections end.
+    /// Cancelled to close all connections.
     ended: CancellationToken,
     started: Instant,
     open: Mutex<OpenConnections>,
-    /// Bytes that wait for any of them, `RPC_WAITING_BYTES_MAX` at most.
+    /// The bytes reserved by all connections together, at most `RPC_WAITING_BYTES_MAX`.
     waiting_bytes: AtomicUsize,
     waiters: Semaphore,
-    /// When clients that do not read were last searched for.
+    /// Time of the last scan for stalled clients, in milliseconds since the port was opened.
     searched_at_ms: AtomicU64,
 }
 
@@ -58,9 +58,9 @@ pub(crate) struct Connection {
     /// Cancelled when the connection is evicted, or the port closes.
     pub(crate) cut: CancellationToken,
     calls: AtomicUsize,
-    /// Bytes of its requests that have no response yet.
+    /// The bytes reserved for requests that have no response yet.
     request_bytes: AtomicUsize,
-    /// Bytes of responses that it has not read.
+    /// The bytes reserved for responses that the client has not read.
     response_bytes: AtomicUsize,
     /// Time of the last request or I/O, in milliseconds since the port was opened.
     moved_at_ms: AtomicU64,
@@ -70,7 +70,7 @@ pub(crate) struct Connection {
     pub(crate) has_unread_body: AtomicBool,
     /// When the client closed the connection, or its sending side.
     pub(crate) input_closed_at: OnceLock<Instant>,
-    /// Whether the last request had the test key. That of a WebSocket is its handshake.
+    /// Whether the last request, or the handshake of a WebSocket, had the test key.
     pub(crate) has_key: AtomicBool,
     /// Whether the last request, or the handshake of a WebSocket, had the admin key.
     pub(crate) has_admin_key: AtomicBool,
@@ -81,10 +81,10 @@ pub(crate) struct Connection {
     pub(crate) upgrade: Mutex<Option<OnUpgrade>>,
 }
 
-/// The place of an open connection among all; dropping it frees the place.
+/// Counts a connection against the port's connection limit until it is dropped.
 pub(crate) struct ConnectionPermit(pub(crate) Arc<Connection>);
 
-/// A call in progress: its connection is not idle.
+/// Marks a connection as busy with a call, and therefore not idle, until it is dropped.
 pub(crate) struct CallGuard(Arc<Connection>);
 
 /// The kind of buffer that a reservation is for.
@@ -94,7 +94,7 @@ enum BufferKind {
     Response,
 }
 
-/// Bytes that wait in memory for a connection, until this is dropped.
+/// A connection's share of the port's memory budget, which is released on drop.
 pub(crate) struct MemoryReservation {
     connection: Arc<Connection>,
     part: BufferKind,
@@ -102,10 +102,10 @@ pub(crate) struct MemoryReservation {
 }
 
 impl Connections {
-    pub(crate) fn new(count_max: usize, ended: CancellationToken) -> Arc<Self> {
+    pub(crate) fn new(count_max: usize, shutdown: CancellationToken) -> Arc<Self> {
         Arc::new(Self {
             count_max,
-            ended,
+            ended: shutdown,
             started: Instant::now(),
             open: Mutex::default(),
             waiting_bytes: AtomicUsize::new(0),
@@ -152,19 +152,19 @@ impl Connections {
 
     /// Closes connections whose clients have stopped reading.
     fn cut_stalled(&self) {
-        // Many may need memory at a time, and one search serves all.
+        // Many connections may need memory at once, and one scan serves them all.
         let now_ms = self.now_ms();
         if now_ms < self.searched_at_ms.load(Relaxed) + SEARCH_PAUSE_MS {
             return;
         }
         self.searched_at_ms.store(now_ms, Relaxed);
-        let latest_ms = now_ms.saturating_sub(STALLED.as_millis() as u64);
+        let cutoff_ms = now_ms.saturating_sub(STALLED.as_millis() as u64);
         self.open.lock().by_id.retain(|_, connection| {
             let has_unread = connection.response_bytes.load(Relaxed) > 0;
             let is_sending =
                 connection.request_bytes.load(Relaxed) > 0 && connection.calls.load(Relaxed) == 0;
             let is_stalled =
-                (has_unread || is_sending) && connection.moved_at_ms.load(Relaxed) < latest_ms;
+                (has_unread || is_sending) && connection.moved_at_ms.load(Relaxed) < cutoff_ms;
             if is_stalled {
                 connection.evict("unread");
             }
@@ -182,12 +182,12 @@ impl OpenConnections {
     /// is normal for them.
     fn make_room(&mut self) -> bool {
         let idle = self.by_id.values().filter(|connection| connection.calls.load(Relaxed) == 0);
-        let longest = idle.min_by_key(|connection| {
+        let longest_idle = idle.min_by_key(|connection| {
             (connection.has_subscriptions.load(Relaxed), connection.moved_at_ms.load(Relaxed))
         });
-        let Some(longest) = longest.cloned() else { return false };
-        longest.evict("idle");
-        self.by_id.remove(&longest.id);
+        let Some(longest_idle) = longest_idle.cloned() else { return false };
+        longest_idle.evict("idle");
+        self.by_id.remove(&longest_idle.id);
         true
     }
 }
@@ -205,7 +205,7 @@ impl Connection {
         self.cut.cancel();
     }
 
-    /// Notes a request, or that bytes have moved.
+    /// Resets the idle time, after a request or after I/O.
     pub(crate) fn record_activity(&self) {
         self.moved_at_ms.store(self.port.now_ms(), Relaxed);
     }
@@ -215,19 +215,19 @@ impl Connection {
         Duration::from_millis(self.port.now_ms().saturating_sub(self.moved_at_ms.load(Relaxed)))
     }
 
-    /// Notes a request.
+    /// Records that the client has sent a request.
     pub(crate) fn record_request(&self) {
         self.has_asked.store(true, Relaxed);
         self.record_activity();
     }
 
-    /// Whether there was any request.
+    /// Returns whether the client has sent any request on this connection.
     pub(crate) fn has_asked(&self) -> bool {
         self.has_asked.load(Relaxed)
     }
 
-    pub(crate) fn set_has_subscriptions(&self, has: bool) {
-        self.has_subscriptions.store(has, Relaxed);
+    pub(crate) fn set_has_subscriptions(&self, has_subscriptions: bool) {
+        self.has_subscriptions.store(has_subscriptions, Relaxed);
     }
 
     /// Marks the connection as busy until the returned value is dropped.
@@ -239,9 +239,10 @@ impl Connection {
     /// Returns whether more responses may be buffered for this client before it reads the pending
     /// ones.
     pub(crate) fn has_room(&self) -> bool {
-        let is_crowded = self.port.waiting_bytes.load(Relaxed) > RPC_WAITING_BYTES_MAX / 2;
-        let most = if is_crowded { CROWDED_BYTES_MAX } else { RPC_CONNECTION_BYTES_MAX };
-        self.response_bytes.load(Relaxed) < most
+        let is_under_pressure = self.port.waiting_bytes.load(Relaxed) > RPC_WAITING_BYTES_MAX / 2;
+        let bytes_max =
+            if is_under_pressure { CROWDED_BYTES_MAX } else { RPC_CONNECTION_BYTES_MAX };
+        self.response_bytes.load(Relaxed) < bytes_max
     }
 
     /// Whether more requests may be read while earlier ones are running.
@@ -249,36 +250,37 @@ impl Connection {
         self.has_room() && self.request_bytes.load(Relaxed) < RPC_CONNECTION_BYTES_MAX
     }
 
-    /// Counts bytes for a client as waiting; `None` if too many wait for all connections together.
+    /// Reserves memory for a response; `None` if the port's memory budget is exhausted.
     pub(crate) fn hold(self: &Arc<Self>, bytes: usize) -> Option<MemoryReservation> {
         self.hold_part(BufferKind::Response, bytes)
     }
 
-    /// Counts a buffer that grows for a running request, in steps of [`LONG_BYTES`]; `false` if too
-    /// many bytes wait.
+    /// Grows the reservation for a running request's buffer towards `bytes`, in steps of at least
+    /// [`LONG_BYTES`]. Returns `false` if the port's memory budget is exhausted.
     pub(crate) fn hold_growing(
         self: &Arc<Self>,
-        held: &mut Option<MemoryReservation>,
+        reservation: &mut Option<MemoryReservation>,
         bytes: usize,
     ) -> bool {
-        let lacking = bytes.saturating_sub(held.as_ref().map_or(0, |held| held.bytes));
-        match held {
-            _ if lacking < LONG_BYTES => true,
-            Some(held) => held.grow(lacking),
+        let missing_bytes =
+            bytes.saturating_sub(reservation.as_ref().map_or(0, |reservation| reservation.bytes));
+        match reservation {
+            _ if missing_bytes < LONG_BYTES => true,
+            Some(reservation) => reservation.grow(missing_bytes),
             None => {
-                *held = self.hold_part(BufferKind::Request, lacking);
-                held.is_some()
+                *reservation = self.hold_part(BufferKind::Request, missing_bytes);
+                reservation.is_some()
             }
         }
     }
 
-    fn hold_part(self: &Arc<Self>, part: BufferKind, bytes: usize) -> Option<MemoryReservation> {
-        let mut held = MemoryReservation { connection: self.clone(), part, bytes: 0 };
-        held.grow(bytes).then_some(held)
+    fn hold_part(self: &Arc<Self>, kind: BufferKind, bytes: usize) -> Option<MemoryReservation> {
+        let mut reservation = MemoryReservation { connection: self.clone(), part: kind, bytes: 0 };
+        reservation.grow(bytes).then_some(reservation)
     }
 
-    fn bytes_of(&self, part: BufferKind) -> &AtomicUsize {
-        match part {
+    fn bytes_of(&self, kind: BufferKind) -> &AtomicUsize {
+        match kind {
             BufferKind::Request => &self.request_bytes,
             BufferKind::Response => &self.response_bytes,
         }
@@ -286,16 +288,16 @@ impl Connection {
 
     /// Reserves memory for a response, waiting briefly for stalled clients to be evicted.
     pub(crate) async fn hold_answer(self: &Arc<Self>, bytes: usize) -> Option<MemoryReservation> {
-        if let Some(held) = self.hold(bytes) {
-            return Some(held);
+        if let Some(reservation) = self.hold(bytes) {
+            return Some(reservation);
         }
         // Waiting responses are in memory too, so their number is limited.
         let _waiter = self.port.waiters.try_acquire().ok()?;
         let attempts = async {
             loop {
                 tokio::time::sleep(MEMORY_RETRY).await;
-                if let Some(held) = self.hold(bytes) {
-                    return held;
+                if let Some(reservation) = self.hold(bytes) {
+                    return reservation;
                 }
             }
         };
@@ -311,12 +313,12 @@ impl Drop for CallGuard {
 }
 
 impl MemoryReservation {
-    /// Counts more bytes; `false` if too many wait for all connections together.
+    /// Reserves `bytes` more. Returns `false` if the port's memory budget is exhausted.
     pub(crate) fn grow(&mut self, bytes: usize) -> bool {
         let port = &self.connection.port;
-        let add = |waiting: usize| {
-            let waiting = waiting + bytes;
-            (waiting <= RPC_WAITING_BYTES_MAX).then_some(waiting)
+        let add = |reserved: usize| {
+            let reserved = reserved + bytes;
+            (reserved <= RPC_WAITING_BYTES_MAX).then_some(reserved)
         };
         if port.waiting_bytes.fetch_update(Relaxed, Relaxed, add).is_err() {
             port.cut_stalled();
@@ -330,12 +332,12 @@ impl MemoryReservation {
         true
     }
 
-    /// Keeps only this many bytes.
+    /// Shrinks the reservation to `bytes`, and releases the rest.
     pub(crate) fn shrink_to(&mut self, bytes: usize) {
-        let spare = self.bytes.saturating_sub(bytes);
-        self.connection.bytes_of(self.part).fetch_sub(spare, Relaxed);
-        self.connection.port.waiting_bytes.fetch_sub(spare, Relaxed);
-        self.bytes -= spare;
+        let released = self.bytes.saturating_sub(bytes);
+        self.connection.bytes_of(self.part).fetch_sub(released, Relaxed);
+        self.connection.port.waiting_bytes.fetch_sub(released, Relaxed);
+        self.bytes -= released;
     }
 }
 
@@ -350,62 +352,63 @@ impl Drop for MemoryReservation {
 mod tests {
     use super::*;
 
-    /// A port that was opened ten seconds ago.
+    /// Returns the connections of a port that was opened ten seconds ago.
     fn port(count_max: usize) -> Arc<Connections> {
         let mut port = Connections::new(count_max, CancellationToken::new());
         Arc::get_mut(&mut port).expect("there is no connection").started -= Duration::from_secs(10);
         port
     }
 
-    /// A connection that moved last at this time.
-    fn open(port: &Arc<Connections>, moved_at_ms: u64) -> Option<ConnectionPermit> {
-        let place = port.open()?;
-        place.0.moved_at_ms.store(moved_at_ms, Relaxed);
-        Some(place)
+    /// Opens a connection whose last activity was at the given time.
+    fn open(port: &Arc<Connections>, last_activity_ms: u64) -> Option<ConnectionPermit> {
+        let permit = port.open()?;
+        permit.0.moved_at_ms.store(last_activity_ms, Relaxed);
+        Some(permit)
     }
 
     #[test]
     fn the_connection_that_is_idle_for_longest_is_evicted() {
         let port = port(3);
-        let mut places: Vec<ConnectionPermit> =
+        let mut permits: Vec<ConnectionPermit> =
             (1..=3).filter_map(|at_ms| open(&port, at_ms)).collect();
-        let busy = places[0].0.begin_call();
-        places[1].0.set_has_subscriptions(true);
-        let is_cut = |places: &[ConnectionPermit]| -> Vec<bool> {
-            places.iter().map(|place| place.0.cut.is_cancelled()).collect()
+        let busy = permits[0].0.begin_call();
+        permits[1].0.set_has_subscriptions(true);
+        let is_evicted = |permits: &[ConnectionPermit]| -> Vec<bool> {
+            permits.iter().map(|permit| permit.0.cut.is_cancelled()).collect()
         };
-        places.push(open(&port, 4).expect("the third is idle"));
-        assert_eq!(is_cut(&places), [false, false, true, false]);
-        let _also_busy = places[3].0.begin_call();
-        places.push(open(&port, 5).expect("the subscriber is idle"));
-        assert_eq!(is_cut(&places), [false, true, true, false, false]);
-        let _busy_too = places[4].0.begin_call();
+        permits.push(open(&port, 4).expect("the third is idle"));
+        assert_eq!(is_evicted(&permits), [false, false, true, false]);
+        let _also_busy = permits[3].0.begin_call();
+        permits.push(open(&port, 5).expect("the subscriber is idle"));
+        assert_eq!(is_evicted(&permits), [false, true, true, false, false]);
+        let _busy_too = permits[4].0.begin_call();
         assert!(port.open().is_none(), "all are busy");
         drop(busy);
         assert!(port.open().is_some());
-        assert!(places[0].0.cut.is_cancelled());
+        assert!(permits[0].0.cut.is_cancelled());
     }
 
     #[test]
     fn clients_that_do_not_read_are_evicted_when_memory_is_needed() {
         let port = port(3);
-        let [silent, reading, asking] = [(); 3].map(|()| open(&port, 0).expect("there is room"));
+        let [silent, reading, requesting] =
+            [(); 3].map(|()| open(&port, 0).expect("there is room"));
         let half = RPC_WAITING_BYTES_MAX / 2;
         let unread = silent.0.hold(half).expect("nothing waits yet");
         let read = reading.0.hold(half).expect("half of it is free");
-        assert!(asking.0.hold(1000).is_none(), "too much waits");
+        assert!(requesting.0.hold(1000).is_none(), "too much waits");
         assert!(!silent.0.cut.is_cancelled(), "it has just got its answer");
         silent.0.moved_at_ms.store(1000, Relaxed);
         port.searched_at_ms.store(0, Relaxed);
-        assert!(asking.0.hold(1000).is_none(), "it still waits");
+        assert!(requesting.0.hold(1000).is_none(), "it still waits");
         assert!(silent.0.cut.is_cancelled() && !reading.0.cut.is_cancelled());
-        // As its task does when it is cut.
+        // The connection's task releases its memory like this after an eviction.
         drop(unread);
-        let mut held = asking.0.hold(1000).expect("there is memory again");
-        held.shrink_to(10);
+        let mut reservation = requesting.0.hold(1000).expect("there is memory again");
+        reservation.shrink_to(10);
         assert_eq!(port.waiting_bytes.load(Relaxed), half + 10);
-        assert!(!reading.0.has_room() && asking.0.has_room(), "clients that read go on");
-        drop((read, held));
+        assert!(!reading.0.has_room() && requesting.0.has_room(), "clients that read go on");
+        drop((read, reservation));
         assert_eq!(port.waiting_bytes.load(Relaxed), 0);
     }
 }

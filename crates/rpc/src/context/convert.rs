@@ -11,7 +11,7 @@ use alloy_rpc_types_eth::{
 use blockraft_primitives::{ChainSpec, SealedBlock, Transaction, without_sidecar};
 use blockraft_storage::IncludedTransaction;
 
-/// A block with its transactions whole or as hashes.
+/// Converts a block to its RPC form, with full transactions or only their hashes.
 pub(crate) fn block(block: &SealedBlock, full: bool) -> Block {
     let transactions = if full {
         let indices = 0..block.transactions.len();
@@ -27,7 +27,7 @@ pub(crate) fn block(block: &SealedBlock, full: bool) -> Block {
     }
 }
 
-/// A header alone. Fields that the block's fork does not have are absent.
+/// Converts a header to its RPC form. Fields that the block's hardfork does not have are absent.
 pub(crate) fn header(header: &Sealed<Header>) -> RpcHeader {
     RpcHeader {
         hash: header.hash(),
@@ -37,7 +37,8 @@ pub(crate) fn header(header: &Sealed<Header>) -> RpcHeader {
     }
 }
 
-/// An ommer: its header with an empty body, because bodies of ommers are not kept.
+/// Converts an ommer to an RPC block with an empty body, because the bodies of ommers are not
+/// stored.
 pub(crate) fn ommer(ommer: &Header) -> Block<RpcTransaction> {
     let block = SealedBlock {
         header: ommer.clone().seal_slow(),
@@ -54,12 +55,12 @@ pub(crate) fn hashes(block: &SealedBlock) -> Vec<B256> {
     block.transactions.iter().map(|tx| *tx.tx_hash()).collect()
 }
 
-/// A transaction in a block.
+/// Converts a block's transaction at `index` to its RPC form.
 pub(crate) fn transaction(block: &SealedBlock, index: usize) -> RpcTransaction {
     transaction_in(&block.header, index, &block.transactions[index])
 }
 
-/// The transaction at `index` of the block with this header.
+/// Converts a transaction to its RPC form, given its block's header and its index there.
 pub(crate) fn transaction_in(
     header: &Sealed<Header>,
     index: usize,
@@ -75,7 +76,8 @@ pub(crate) fn transaction_in(
     }
 }
 
-/// A transaction of the pool. Its price is the highest that it may pay, since it has no block yet.
+/// Converts a pooled transaction to its RPC form. Its price is the highest that it may pay, since
+/// it has no block yet.
 pub(crate) fn pending_transaction(tx: &Transaction) -> RpcTransaction {
     RpcTransaction {
         inner: without_sidecar(tx).as_ref().clone(),
@@ -95,7 +97,8 @@ pub(crate) fn pending_block_transaction(block: &SealedBlock, index: usize) -> Rp
     }
 }
 
-/// The receipt of one transaction. `first_log` is the index in the block of its first log.
+/// Converts the receipt of a block's transaction at `index` to its RPC form. `first_log` is the
+/// index in the block of its first log.
 pub(crate) fn receipt(
     spec: &ChainSpec,
     block: &SealedBlock,
@@ -105,7 +108,7 @@ pub(crate) fn receipt(
     receipt_in(spec, &block.header, IncludedTransaction::of(block, index, first_log))
 }
 
-/// The receipt of a transaction of the block with this header.
+/// Converts a transaction's receipt to its RPC form, given its block's header.
 pub(crate) fn receipt_in(
     spec: &ChainSpec,
     header: &Sealed<Header>,
@@ -136,7 +139,7 @@ pub(crate) fn receipt_in(
     }
 }
 
-/// All receipts of a block.
+/// Converts all receipts of a block to their RPC form.
 pub(crate) fn receipts(spec: &ChainSpec, block: &SealedBlock) -> Vec<TransactionReceipt> {
     let mut first_log = 0;
     let mut receipts = Vec::with_capacity(block.receipts.len());
@@ -147,30 +150,31 @@ pub(crate) fn receipts(spec: &ChainSpec, block: &SealedBlock) -> Vec<Transaction
     receipts
 }
 
-/// The logs of a transaction of the block with this header, in order.
+/// Converts a transaction's logs to their RPC form, in order, given its block's header.
 pub(crate) fn logs_in(
     header: &Sealed<Header>,
     included: IncludedTransaction,
 ) -> impl Iterator<Item = Log> {
-    let tx = (included.index, *included.transaction.tx_hash());
+    let tx_index = included.index;
+    let tx_hash = *included.transaction.tx_hash();
     let logs = (included.first_log_index..).zip(included.receipt.logs);
-    logs.map(move |(log_index, inner)| log(header, tx, log_index, inner))
+    logs.map(move |(log_index, inner)| log(header, tx_index, tx_hash, log_index, inner))
 }
 
-/// A log with its place: `index` is that of its transaction, `log_index` counts from the block's
-/// begin.
+/// Converts a log to its RPC form. `tx_index` and `log_index` count from the start of the block.
 pub(crate) fn place(
     block: &SealedBlock,
-    index: usize,
+    tx_index: usize,
     log_index: usize,
     inner: alloy_primitives::Log,
 ) -> Log {
-    log(&block.header, (index, *block.transactions[index].tx_hash()), log_index, inner)
+    log(&block.header, tx_index, *block.transactions[tx_index].tx_hash(), log_index, inner)
 }
 
 fn log(
     header: &Sealed<Header>,
-    (index, hash): (usize, B256),
+    tx_index: usize,
+    tx_hash: B256,
     log_index: usize,
     inner: alloy_primitives::Log,
 ) -> Log {
@@ -179,14 +183,14 @@ fn log(
         block_hash: Some(header.hash()),
         block_number: Some(header.number),
         block_timestamp: Some(header.timestamp),
-        transaction_hash: Some(hash),
-        transaction_index: Some(index as u64),
+        transaction_hash: Some(tx_hash),
+        transaction_index: Some(tx_index as u64),
         log_index: Some(log_index as u64),
         removed: false,
     }
 }
 
-/// A receipt as a receipt trie holds it.
+/// Returns a receipt in its consensus form, as stored in the receipt trie.
 pub(crate) fn consensus_receipt(block: &SealedBlock, index: usize) -> ReceiptEnvelope {
     ReceiptEnvelope::from_typed(
         block.transactions[index].tx_type(),

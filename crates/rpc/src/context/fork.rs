@@ -1,5 +1,6 @@
-//! Reads on a fork. A method runs as a trial, which never waits for the upstream: waiting holds no
-//! worker, and does not count as the call's time.
+//! State reads on a forked chain. A method runs as a trial, which guesses missing base values
+//! instead of waiting for the upstream, and runs again once they are fetched. Fetching therefore
+//! occupies no worker, and does not count against the call's timeout.
 
 use crate::{
     context::api::Api,
@@ -31,8 +32,8 @@ impl Drop for TrialScope {
     }
 }
 
-/// Returns the view as this thread's method reads it. Outside a trial, a view waits for each
-/// missing value.
+/// Makes a view read base values through this thread's trial, if there is one. Outside a trial, a
+/// view waits for each missing value.
 pub(crate) fn in_trial(view: StateView) -> StateView {
     match TRIAL.with_borrow(Clone::clone) {
         // A reset may have replaced the chain since the trial began. The view then reads its own
@@ -44,14 +45,17 @@ pub(crate) fn in_trial(view: StateView) -> StateView {
     }
 }
 
-/// Returns whether this thread's method has guessed a value, so that its result is void.
+/// Returns whether this thread's method has guessed a base value, in which case its result is
+/// discarded.
 pub(crate) fn has_guessed() -> bool {
     TRIAL.with_borrow(|trial| trial.as_ref().is_some_and(|trial| trial.has_guessed()))
 }
 
-/// Repeats `run`, which enters the trial on the thread that reads, until it has made no guess.
+/// Repeats `run`, fetching the base values that it guessed, until it needs no guess. `run` must
+/// enter the trial on the thread that reads.
 pub(crate) async fn repeat<T, F: Future<Output = RpcResult<T>>>(
-    (base, trial): (&Base, Arc<Trial>),
+    base: &Base,
+    trial: Arc<Trial>,
     run: impl Fn(Arc<Trial>) -> F,
 ) -> RpcResult<T> {
     loop {
@@ -64,7 +68,7 @@ pub(crate) async fn repeat<T, F: Future<Output = RpcResult<T>>>(
 }
 
 impl Api {
-    /// Returns the other chain's state, if this chain is a fork.
+    /// Returns the source of the upstream chain's state, if this chain is a fork.
     pub(crate) fn fork(&self) -> Option<Base> {
         self.development.as_ref()?.fork()
     }
@@ -83,11 +87,12 @@ impl Api {
                 let _ = block_in_place(|| self.build_pending(Some(trial)));
                 ready(Ok(()))
             };
-            Box::pin(repeat((&base, Trial::of_block(&base, pooled)), run)).await?;
+            Box::pin(repeat(&base, Trial::of_block(&base, pooled), run)).await?;
             base.wait_until_logged().await?;
         }
         let mined = mine.await?;
-        let (held, pool) = (base.held(), self.pool.read());
+        let held = base.held();
+        let pool = self.pool.read();
         let waiting =
             pool.transactions().find_map(|tx| Some((tx.tx_hash(), held.get(&tx.signer())?)));
         waiting.map_or(Ok(mined), |(hash, reason)| {

@@ -1,15 +1,16 @@
-//! Clients without the test key, on a node that has one. They read and send signed transactions.
+//! The key that test methods require. On a node that has one, clients without it are
+//! unauthenticated: they may only read and send signed transactions.
 
 use alloy_primitives::{B256, keccak256};
 use blockraft_upstream::Budget;
 use http::header::AUTHORIZATION;
 use std::{fmt, str::FromStr};
 
-/// Characters of the shortest key.
+/// The minimum length of a test key or admin key, in characters.
 pub(super) const KEY_LEN_MIN: usize = 8;
 
 tokio::task_local! {
-    static GUEST: ();
+    static UNAUTHENTICATED: ();
 }
 
 /// The secret that test methods require. Only its hash is stored, so comparison timing does not
@@ -21,9 +22,9 @@ impl FromStr for TestKey {
     type Err = String;
 
     fn from_str(key: &str) -> Result<Self, String> {
-        let fits_a_url =
+        let is_url_safe =
             key.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
-        if fits_a_url && key.len() >= KEY_LEN_MIN {
+        if is_url_safe && key.len() >= KEY_LEN_MIN {
             Ok(Self(keccak256(key)))
         } else {
             Err(format!(
@@ -47,7 +48,7 @@ impl TestKey {
             .map(|(_, token)| token.trim())
             .into_iter()
             .chain(path)
-            .any(|given| keccak256(given) == self.0)
+            .any(|candidate| keccak256(candidate) == self.0)
     }
 }
 
@@ -57,7 +58,8 @@ impl fmt::Debug for TestKey {
     }
 }
 
-/// Distinguishes guests from other clients, and runs their calls.
+/// Checks requests for the test key, and runs the calls of unauthenticated clients within a shared
+/// budget of upstream requests.
 #[derive(Debug)]
 pub(crate) struct Guests {
     key: TestKey,
@@ -74,13 +76,13 @@ impl Guests {
         self.key.is_in(request)
     }
 
-    /// Runs a guest's calls, which must not leave this task.
+    /// Runs an unauthenticated client's calls, which must not leave this task.
     pub(crate) fn run<F: Future>(&self, calls: F) -> impl Future<Output = F::Output> + use<F> {
-        GUEST.scope((), self.budget.charge(calls))
+        UNAUTHENTICATED.scope((), self.budget.charge(calls))
     }
 }
 
-/// Returns whether the running call is a guest's.
+/// Returns whether the running call comes from a client that lacks the node's test key.
 pub(crate) fn is_guest() -> bool {
-    GUEST.try_with(|()| ()).is_ok()
+    UNAUTHENTICATED.try_with(|()| ()).is_ok()
 }

@@ -1,4 +1,4 @@
-//! A change of the head, with the work that all its subscribers share.
+//! Head change events, with derived values that are computed once for all subscribers.
 
 use super::relay::Relay;
 use alloy_primitives::{B256, map::B256Map};
@@ -7,9 +7,10 @@ use blockraft_primitives::SealedBlock;
 use std::sync::{Arc, OnceLock};
 use tokio::sync::broadcast;
 
-/// The fields of a log that a filter may constrain: its address, and four topics.
+/// The number of log fields that a filter may constrain: its address, and four topics.
 const FIELD_COUNT: usize = 5;
-/// Changes that may wait for one resumable subscription. After more, it continues from the history.
+/// The maximum number of head changes queued for one resumable subscription. After an overflow, it
+/// continues from the head history.
 const CURSOR_QUEUE_LEN_MAX: usize = 256;
 
 /// The values that a filter allows in each field, with addresses padded to words. An empty list
@@ -21,7 +22,7 @@ pub(crate) struct HeadEvent {
     pub(crate) change: HeadChange,
     /// The `newHeads` notification of an added block.
     pub(crate) header_json: OnceLock<String>,
-    /// For each field, the logs of an added block by their value there.
+    /// One index per filter field, which maps a value to the added block's logs that have it.
     by_field: [OnceLock<B256Map<Vec<LogPosition>>>; FIELD_COUNT],
 }
 
@@ -61,8 +62,9 @@ impl LogPosition {
     /// Returns the positions of all logs of a block, in order.
     pub(crate) fn all(block: &SealedBlock) -> impl Iterator<Item = Self> {
         let receipts = block.receipts.iter().enumerate();
-        let logs = receipts
-            .flat_map(|(tx_index, it)| (0..it.logs.len()).map(move |offset| (tx_index, offset)));
+        let logs = receipts.flat_map(|(tx_index, receipt)| {
+            (0..receipt.logs.len()).map(move |offset| (tx_index, offset))
+        });
         logs.enumerate().map(|(log_index, (tx_index, offset))| Self { log_index, tx_index, offset })
     }
 

@@ -32,47 +32,48 @@ use tokio::time::Instant;
 pub(crate) struct Pending {
     /// The block as it was built. Its hash is zero, and its state root is the parent's.
     block: Arc<SealedBlock>,
-    /// [`Api::progress`] before the block was built.
+    /// The result of [`Api::progress`] before the block was built.
     block_progress: Progress,
     /// The state after the block, and after the transactions that have extended it.
     view: StateView,
-    /// [`Api::progress`] before the state was built or last extended.
+    /// The result of [`Api::progress`] before the state was built or last extended.
     state_progress: Progress,
-    /// `None` if the state cannot be extended.
+    /// The totals needed to append new transactions; `None` if the state cannot be extended.
     extension: Option<Extension>,
 }
 
+/// The index of the last applied log entry, and the pool's next admission id.
 type Progress = (u64, AdmissionId);
 
 impl Api {
-    /// Returns the pending block. It has every transaction that fits of those acknowledged before
-    /// the call. Blocking.
+    /// Returns the pending block. It includes every transaction that was acknowledged before the
+    /// call and fits. Blocking.
     pub(crate) fn pending_block(&self) -> RpcResult<Arc<SealedBlock>> {
-        Ok(self.current_pending(|pending, progress| pending.block_progress >= progress)?.1)
+        Ok(self.current_pending(|pending, watermark| pending.block_progress >= watermark)?.1)
     }
 
     /// Returns the state after the pending block, and a header with the block's environment.
     /// Blocking.
     pub(crate) fn pending_state(&self) -> RpcResult<(StateView, Header)> {
-        let (view, block) = self.current_pending(|pending, progress| {
-            pending.state_progress >= progress || self.extend_pending(pending).is_some()
+        let (view, block) = self.current_pending(|pending, watermark| {
+            pending.state_progress >= watermark || self.extend_pending(pending).is_some()
         })?;
         Ok((view, block.header.inner().clone()))
     }
 
-    /// Returns the cached state and block if `reach` brings them up to the current progress, and
-    /// otherwise builds them.
+    /// Returns the cached state and block if `catch_up` brings them up to the current watermark,
+    /// and otherwise builds them.
     fn current_pending(
         &self,
-        reach: impl FnOnce(&mut Pending, Progress) -> bool,
+        catch_up: impl FnOnce(&mut Pending, Progress) -> bool,
     ) -> RpcResult<(StateView, Arc<SealedBlock>)> {
-        let progress = self.progress();
+        let watermark = self.progress();
         let timestamp = self.next_timestamp(&self.store.head());
         // Held during a build, so that the requests that wait share the next one.
         let mut cached = self.pending_cache.lock();
         let current = cached.take().filter(|pending| pending.block.header.timestamp >= timestamp);
         let current =
-            current.and_then(|mut pending| reach(&mut pending, progress).then_some(pending));
+            current.and_then(|mut pending| catch_up(&mut pending, watermark).then_some(pending));
         let pending = cached.insert(current.map_or_else(|| self.build_pending(None), Ok)?);
         Ok((pending.view.clone(), pending.block.clone()))
     }
@@ -83,13 +84,13 @@ impl Api {
         next_header(&self.spec(), head, &self.next_attributes(head))
     }
 
-    /// Builds the pending block. With a trial, it reads a fork's base through that.
+    /// Builds the pending block. If `trial` is given, a fork's base values are read through it.
     pub(super) fn build_pending(
         &self,
         trial: Option<Arc<blockraft_upstream::Trial>>,
     ) -> RpcResult<Pending> {
         let spec = self.spec();
-        let progress = self.progress();
+        let watermark = self.progress();
         // Head, edits and pool change together under the pool's lock.
         let pool = self.pool.read();
         let parent = self.store.head();
@@ -100,17 +101,17 @@ impl Api {
         }
         let attributes = self.next_attributes(&parent);
         let header = next_header(&spec, &parent, &attributes);
-        let offered = pool.candidates_after(
+        let pool_candidates = pool.candidates_after(
             &PendingNonces::new(),
             Priority::of(&spec, &development.controls),
             header.base_fee_per_gas.map_or(0, u128::from),
             BLOCK_TX_COUNT_MAX,
             header.gas_limit,
         );
-        let basis = self.pending_basis(&pool);
+        let inputs = self.pending_basis(&pool);
         drop(pool);
         let candidates: Vec<Transaction> =
-            offered.iter().map(|(_, tx)| without_sidecar(tx)).collect();
+            pool_candidates.iter().map(|(_, tx)| without_sidecar(tx)).collect();
 
         let input = BuildInput {
             spec: &spec,
@@ -118,10 +119,10 @@ impl Api {
             attributes: &attributes,
             candidates: &candidates,
         };
-        let (built, is_late) = self.run_pending(&input, head_view)?;
+        let (built, has_timed_out) = self.run_pending(&input, head_view)?;
         let edits = development.edits_on(parent.number).map(|edits| edits.index.clone());
         let changes = Arc::new(DiffIndex::over(edits, &built.diff));
-        let extension = Extension::new(basis, &input, &built, is_late, changes.clone());
+        let extension = Extension::new(inputs, &input, &built, has_timed_out, changes.clone());
         let header = Header { state_root: parent.state_root, ..built.header };
         let block = SealedBlock {
             header: Sealed::new_unchecked(header, B256::ZERO),
@@ -133,9 +134,9 @@ impl Api {
         let view = self.store.view_with(parent.number, Some(changes))?;
         Ok(Pending {
             block: Arc::new(block),
-            block_progress: progress,
+            block_progress: watermark,
             view,
-            state_progress: progress,
+            state_progress: watermark,
             extension,
         })
     }
@@ -146,17 +147,17 @@ impl Api {
         input: &BuildInput<'_>,
         view: StateView,
     ) -> RpcResult<(BuiltBlock, bool)> {
-        let until = Instant::now() + Duration::from_millis(PENDING_RUN_MS_MAX);
-        let deadline = Some(Deadline::new(move || Instant::now() >= until));
+        let expires_at = Instant::now() + Duration::from_millis(PENDING_RUN_MS_MAX);
+        let deadline = Some(Deadline::new(move || Instant::now() >= expires_at));
         let is_fork = self.fork().is_some();
         let code_cache = (!is_fork).then(|| self.caches.code.clone());
         let options = ExecutionOptions { deadline, code_cache, ..ExecutionOptions::default() };
         let built = build(input, &RingBuffers::new(view, is_fork.then_some(input)), options);
-        Ok((built.map_err(RpcError::internal)?.block, Instant::now() >= until))
+        Ok((built.map_err(RpcError::internal)?.block, Instant::now() >= expires_at))
     }
 
-    /// Returns the index of the last applied entry, and the pool's next id, which an `Admit` entry
-    /// moves a moment earlier.
+    /// Returns the index of the last applied entry, and the pool's next id, which advances slightly
+    /// before its `Admit` entry counts as applied.
     fn progress(&self) -> Progress {
         let applied = self.store.applied().position.map_or(0, |position| position.index);
         (applied, self.pool.read().next_id())

@@ -10,13 +10,14 @@ use tokio::sync::{
     mpsc, watch,
 };
 
-/// Receives events of type `T`, and passes them on as `E`.
+/// Receives the node's events of type `T`, converts each to `E` once, and queues it for
+/// subscribers.
 pub(crate) struct Relay<T, E> {
     source: broadcast::Sender<T>,
     prepare: fn(T) -> E,
-    /// The number of events that may wait for one subscriber.
+    /// The maximum number of events queued for one subscriber.
     queue_len_max: usize,
-    /// `None` while there is no subscriber, so that events cost nothing.
+    /// The current subscribers; `None` while there are none, so that events cost nothing.
     active: Mutex<Option<Subscribers<T, E>>>,
     subscribed: Notify,
 }
@@ -34,10 +35,16 @@ struct Sink<E> {
 impl<T: Clone + Send, E: Clone + Send> Relay<T, E> {
     pub(super) fn new(
         source: broadcast::Sender<T>,
-        prepare: fn(T) -> E,
+        convert_event: fn(T) -> E,
         queue_len_max: usize,
     ) -> Self {
-        Self { source, prepare, queue_len_max, active: Mutex::new(None), subscribed: Notify::new() }
+        Self {
+            source,
+            prepare: convert_event,
+            queue_len_max,
+            active: Mutex::new(None),
+            subscribed: Notify::new(),
+        }
     }
 
     /// Returns a queue of the wanted events from now on. It is closed if it overflows, so no event
@@ -86,9 +93,9 @@ impl<T: Clone + Send, E: Clone + Send> Relay<T, E> {
 }
 
 impl<T: Clone, E: Clone> Subscribers<T, E> {
-    fn deliver(&mut self, prepare: fn(T) -> E) {
+    fn deliver(&mut self, convert_event: fn(T) -> E) {
         for _ in 0..self.events.len() {
-            match self.events.try_recv().map(prepare) {
+            match self.events.try_recv().map(convert_event) {
                 Ok(event) => self.sinks.retain(|Sink { is_wanted, queue }| {
                     !queue.is_closed()
                         && (!is_wanted(&event) || queue.try_send(event.clone()).is_ok())
@@ -108,7 +115,7 @@ pub(crate) async fn next_event<E: Send>(queue: &mut mpsc::Receiver<E>) -> Option
     (!queue.is_closed()).then_some(event)
 }
 
-/// Signals the changes of a watched value.
+/// Notifies subscribers when the value of a watch channel changes.
 pub(crate) struct WatchRelay<T> {
     source: watch::Receiver<T>,
     changes: watch::Sender<()>,

@@ -1,4 +1,4 @@
-//! The rules by which methods that every server has may respond differently.
+//! Switches that select between geth's and anvil's behaviour in the standard RPC methods.
 //!
 //! They are chosen once, when the server starts. A method that differs as a whole is replaced
 //! instead, see `methods/anvil/`.
@@ -15,7 +15,8 @@ pub(crate) type CompleteRequest =
 /// Returns the standard form of a method's parameters; `None` if they need no change.
 pub(crate) type NormalizeParams = fn(&str, &RawValue) -> Option<Box<RawValue>>;
 
-/// The rules of a server's responses. None of them affects the chain.
+/// The switches that select how RPC methods respond, as geth or as anvil. None of them affects the
+/// chain.
 pub(crate) struct RpcRules {
     pub(crate) calls: CallRules,
     /// The largest request on the public port, in bytes.
@@ -24,7 +25,7 @@ pub(crate) struct RpcRules {
     pub(crate) response_bytes_max: u32,
     /// Bytes, addresses and hashes in parameters must begin with `0x`.
     pub(crate) requires_hex_prefix: bool,
-    /// Accepts further forms of parameters.
+    /// Converts non-standard forms of parameters to the standard form, so that they are accepted.
     pub(crate) normalize_params: Option<NormalizeParams>,
     /// Replaces the standard defaults of a transaction that the node signs.
     pub(crate) complete_request: Option<CompleteRequest>,
@@ -32,14 +33,14 @@ pub(crate) struct RpcRules {
     pub(crate) rejects_known_transactions: bool,
     /// `eth_getAccount` returns an empty account instead of `null`.
     pub(crate) absent_account_is_empty: bool,
-    /// The error for the state of a future block names the head.
+    /// The error for a state read at a future block includes the head's number.
     pub(crate) missing_block_names_head: bool,
     /// The pending block has a hash, a nonce and a miner instead of `null`.
     pub(crate) seals_pending_block: bool,
     /// `newHeads` sends the block with its transaction hashes instead of the header.
     pub(crate) new_heads_are_blocks: bool,
-    /// A range of logs may have any length, and ends at the head if it reaches beyond it. `pending`
-    /// names the head.
+    /// The block range of a log query may have any length, and is clamped to the head. `pending`
+    /// resolves to the head.
     pub(crate) clamps_log_ranges: bool,
     /// The first poll of a filter includes the past logs from its `fromBlock` on.
     pub(crate) first_poll_has_past_logs: bool,
@@ -54,7 +55,7 @@ pub(crate) struct RpcRules {
 /// The rules of `eth_call` and of the other methods that run the EVM.
 #[derive(Clone, Copy)]
 pub(crate) struct CallRules {
-    /// The most gas that one request may execute.
+    /// The maximum gas that one request may execute.
     pub(crate) gas_max: u64,
     /// State gas may raise a call's gas beyond `gas_max`, up to the block's limit (EIP-8037).
     pub(crate) adds_state_gas: bool,
@@ -66,7 +67,7 @@ pub(crate) struct CallRules {
     /// `maxFeePerGas` overrides `gasPrice`, must cover the tip, and must be affordable whatever the
     /// gas costs.
     pub(crate) charges_fee_cap: bool,
-    /// Calls have the longer time limit of a test suite.
+    /// Calls have the longer timeout that test suites need.
     pub(crate) may_run_long: bool,
     /// `eth_createAccessList` returns an error for a failing call, instead of the list with the
     /// failure.
@@ -74,7 +75,7 @@ pub(crate) struct CallRules {
 }
 
 impl RpcRules {
-    /// The rules that follow geth.
+    /// The default rules, which match geth's behaviour.
     pub(crate) const STANDARD: Self = Self {
         calls: CallRules {
             gas_max: RPC_GAS_CAP,

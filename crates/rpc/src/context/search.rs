@@ -17,7 +17,7 @@ impl Api {
         // The block may have been replaced between the two reads.
         Ok(self
             .locate_at(location.block, location.index)?
-            .filter(|(_, it)| it.transaction.tx_hash() == hash))
+            .filter(|(_, included)| included.transaction.tx_hash() == hash))
     }
 
     /// Reads the transaction at an index of a block.
@@ -25,13 +25,13 @@ impl Api {
         self.last_selected(number, Selector::Indices(&(index..index.saturating_add(1))))
     }
 
-    /// Returns the first block whose state satisfies `holds`, or `None` if the head's state does
-    /// not. The predicate must be monotonic: once true, it is true for all later blocks.
+    /// Returns the first block whose state satisfies `predicate`, or `None` if the head's state
+    /// does not. The predicate must be monotonic: once true, it is true for all later blocks.
     pub(crate) fn first_block(
         &self,
-        holds: impl Fn(&StateView) -> RpcResult<bool>,
+        predicate: impl Fn(&StateView) -> RpcResult<bool>,
     ) -> RpcResult<Option<u64>> {
-        let holds_at = |number: u64| holds(&self.store.view(number)?);
+        let holds_at = |number: u64| predicate(&self.store.view(number)?);
         let mut low = self.store.oldest_state();
         let mut high = self.store.head_number();
         if !holds_at(high)? {

@@ -1,4 +1,4 @@
-//! The senders of blocks that are not in the chain.
+//! Sender recovery for the transactions of blocks that are not stored in the chain.
 
 use alloy_consensus::{TxEnvelope, transaction::Recovered};
 use alloy_primitives::{Address, B256};
@@ -8,13 +8,14 @@ use std::sync::{Arc, LazyLock};
 
 static RECOVERER: LazyLock<Recoverer> = LazyLock::new(|| Recoverer::new(B256::random()));
 
-/// The sender of each transaction, by no fork's rules; `None` where the signature has none.
+/// Recovers the sender of each transaction, without applying any hardfork's signature rules. An
+/// entry is `None` if its signature yields no sender.
 pub(crate) fn recover(transactions: &[TxEnvelope]) -> Vec<Option<Address>> {
     let signed = transactions.iter().map(|tx| SignedHash::new(tx.signature(), tx.signature_hash()));
     RECOVERER.addresses(&signed.collect::<Vec<_>>())
 }
 
-/// The transactions with these senders.
+/// Pairs each transaction with its sender, without verifying the signatures.
 pub(crate) fn attach(
     transactions: &[TxEnvelope],
     senders: impl IntoIterator<Item = Address>,

@@ -20,7 +20,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// Pause between two checks of whether a client has read its responses.
+/// Interval between checks of whether a client has read its responses.
 pub(crate) const ROOM_RETRY: Duration = Duration::from_millis(10);
 /// How long a notification waits for a client to read the ones before it.
 const NOTIFICATION_WAIT: Duration = Duration::from_secs(5);
@@ -30,14 +30,15 @@ pub(crate) enum ServerMessage {
     Text(String, MemoryReservation),
     Ping,
     Pong(Vec<u8>),
-    /// The last frame, with its code.
+    /// The close frame, whose payload starts with the close code.
     Close(Vec<u8>),
 }
 
-/// One WebSocket.
+/// The state of one WebSocket connection: its outgoing queue, read permits and subscriptions.
 pub(crate) struct Session {
     pub(crate) connection: Arc<Connection>,
-    /// The connection's task holds the receiver, and writes the frames.
+    /// The queue of outgoing frames. The connection's task holds the receiver, and writes the
+    /// frames.
     pub(crate) queue: mpsc::Sender<ServerMessage>,
     /// The source of subscriptions if the client is a forwarder, with which the member speaks the
     /// protocol of [`resumption`].
@@ -48,14 +49,15 @@ pub(crate) struct Session {
     subscriptions: Mutex<BTreeMap<U128, CancellationToken>>,
 }
 
-/// One message of a client while it is handled. Its calls carry it in their extensions.
+/// The state of one WebSocket message while it is handled. Its calls carry it in their extensions.
 pub(crate) struct Message {
     session: Arc<Session>,
     permit: OnceCell<OwnedSemaphorePermit>,
     /// Tasks of new subscriptions. They start after the response, so that the client knows their
     /// ids.
     accepted: Mutex<Vec<BoxFuture<'static, ()>>>,
-    /// The changes that a forwarder gets with the response.
+    /// The subscriptions that this message added and removed, which a forwarder gets with the
+    /// response.
     changes: Mutex<SubscriptionChanges>,
 }
 
@@ -68,12 +70,12 @@ pub(crate) struct Subscriber {
 
 /// Why a subscription ended.
 pub(crate) enum EndReason {
-    /// The client left or unsubscribed.
+    /// The client disconnected or unsubscribed.
     Gone,
-    /// The client did not keep up.
+    /// The client did not read its notifications fast enough.
     TooSlow,
-    /// A snapshot brought too many blocks to notify one by one, or the changes since a failover are
-    /// not known.
+    /// Events were missed: a snapshot brought too many blocks to notify one by one, or the changes
+    /// since a failover are not known.
     Missed,
 }
 
@@ -83,7 +85,7 @@ impl Session {
         Self { connection, queue, cursor_relay: None, permits, subscriptions: Mutex::default() }
     }
 
-    /// Makes this the session of a forwarder.
+    /// Marks the client as a forwarder, whose subscriptions can be resumed on another member.
     pub(crate) fn resumable(self, relay: Arc<CursorRelay>) -> Self {
         Self { cursor_relay: Some(relay), ..self }
     }
@@ -93,7 +95,9 @@ impl Session {
     pub(crate) async fn send(&self, text: String) {
         match self.connection.hold_answer(text.len()).await {
             // The client may be gone.
-            Some(held) => drop(self.queue.send(ServerMessage::Text(text, held)).await),
+            Some(reservation) => {
+                drop(self.queue.send(ServerMessage::Text(text, reservation)).await)
+            }
             None => self.connection.cut.cancel(),
         }
     }
@@ -126,22 +130,22 @@ impl Message {
         self.permit.get_or_init(|| permit).await;
     }
 
-    /// Adds a subscription with the task that `follow` makes, and returns its id.
+    /// Adds a subscription with the task that `make_task` creates, and returns its id.
     pub(crate) fn subscribe(
         &self,
-        follow: impl FnOnce(Subscriber) -> BoxFuture<'static, ()>,
+        make_task: impl FnOnce(Subscriber) -> BoxFuture<'static, ()>,
     ) -> RpcResult<U128> {
         let id = U128::from_be_bytes(B128::random().0);
-        self.subscribe_as(id, follow).map(|()| id)
+        self.subscribe_as(id, make_task).map(|()| id)
     }
 
     /// Adds a subscription under a given id.
     pub(crate) fn subscribe_as(
         &self,
         id: U128,
-        follow: impl FnOnce(Subscriber) -> BoxFuture<'static, ()>,
+        make_task: impl FnOnce(Subscriber) -> BoxFuture<'static, ()>,
     ) -> RpcResult<()> {
-        let ended = CancellationToken::new();
+        let unsubscribed = CancellationToken::new();
         let mut subscriptions = self.session.subscriptions.lock();
         if subscriptions.len() >= RPC_SUBSCRIPTION_COUNT_MAX {
             let text = format!(
@@ -152,9 +156,13 @@ impl Message {
         if subscriptions.contains_key(&id) {
             return Err(RpcError::server("the subscription already exists"));
         }
-        subscriptions.insert(id, ended.clone());
+        subscriptions.insert(id, unsubscribed.clone());
         self.session.connection.set_has_subscriptions(true);
-        self.accepted.lock().push(follow(Subscriber { session: self.session.clone(), id, ended }));
+        self.accepted.lock().push(make_task(Subscriber {
+            session: self.session.clone(),
+            id,
+            ended: unsubscribed,
+        }));
         Ok(())
     }
 
@@ -170,9 +178,9 @@ impl Message {
 
     /// Ends a subscription; returns whether it existed.
     pub(crate) fn unsubscribe(&self, id: &U128) -> bool {
-        let ended = self.session.subscriptions.lock().remove(id);
+        let unsubscribed = self.session.subscriptions.lock().remove(id);
         self.changes.lock().removed.push(*id);
-        ended.inspect(CancellationToken::cancel).is_some()
+        unsubscribed.inspect(CancellationToken::cancel).is_some()
     }
 
     /// Returns the tasks of the subscriptions that this message added.
@@ -187,7 +195,7 @@ impl Subscriber {
         self.session.cursor_relay.as_deref()
     }
 
-    /// Completes when the client has unsubscribed or left.
+    /// Completes when the client has unsubscribed or disconnected.
     pub(crate) async fn wait_for_close(&self) {
         tokio::select! {
             () = self.ended.cancelled() => {}
@@ -201,19 +209,19 @@ impl Subscriber {
         bytes: usize,
         result: impl FnOnce() -> String,
     ) -> Result<(), EndReason> {
-        let held = self.reserve(bytes).await?;
+        let reservation = self.reserve(bytes).await?;
         let mut text = self.notification("result", &result());
         if self.session.cursor_relay.is_some() {
             text = encode(&ToForwarder::Notification(self.id), text);
         }
-        self.send(text, held).await
+        self.send(text, reservation).await
     }
 
-    /// Tells a forwarder that all notifications up to `cursor` have been sent.
+    /// Notifies a forwarder that all notifications up to `cursor` have been sent.
     pub(crate) async fn checkpoint(&self, cursor: HeadCursor) -> Result<(), EndReason> {
-        let held = self.reserve(LINE_BYTES_MAX).await?;
+        let reservation = self.reserve(LINE_BYTES_MAX).await?;
         let line = ToForwarder::Checkpoint { id: self.id, cursor };
-        self.send(encode(&line, String::new()), held).await
+        self.send(encode(&line, String::new()), reservation).await
     }
 
     /// Sends a last notification with the reason why the subscription ends.
@@ -221,24 +229,24 @@ impl Subscriber {
         let text = self.notification("error", &format!("{reason:?}"));
         if self.session.cursor_relay.is_some() {
             self.session.send(encode(&ToForwarder::End { reason: reason.to_owned() }, text)).await;
-        } else if let Some(held) = self.session.connection.hold(reason.len()) {
-            let _gone = self.send(text, held).await;
+        } else if let Some(reservation) = self.session.connection.hold(reason.len()) {
+            let _gone = self.send(text, reservation).await;
         }
     }
 
     async fn reserve(&self, bytes: usize) -> Result<MemoryReservation, EndReason> {
         let connection = &self.session.connection;
-        let room = async {
+        let reserve_memory = async {
             loop {
                 if connection.has_room()
-                    && let Some(held) = connection.hold(bytes)
+                    && let Some(reservation) = connection.hold(bytes)
                 {
-                    return held;
+                    return reservation;
                 }
                 sleep(ROOM_RETRY).await;
             }
         };
-        timeout(NOTIFICATION_WAIT, room).await.map_err(|_| EndReason::TooSlow)
+        timeout(NOTIFICATION_WAIT, reserve_memory).await.map_err(|_| EndReason::TooSlow)
     }
 
     fn notification(&self, field: &str, value: &str) -> String {
@@ -248,10 +256,16 @@ impl Subscriber {
         )
     }
 
-    async fn send(&self, text: String, mut held: MemoryReservation) -> Result<(), EndReason> {
-        held.shrink_to(text.len());
-        let sent =
-            self.session.queue.send_timeout(ServerMessage::Text(text, held), NOTIFICATION_WAIT);
+    async fn send(
+        &self,
+        text: String,
+        mut reservation: MemoryReservation,
+    ) -> Result<(), EndReason> {
+        reservation.shrink_to(text.len());
+        let sent = self
+            .session
+            .queue
+            .send_timeout(ServerMessage::Text(text, reservation), NOTIFICATION_WAIT);
         sent.await.map_err(|error| match error {
             mpsc::error::SendTimeoutError::Timeout(_) => EndReason::TooSlow,
             mpsc::error::SendTimeoutError::Closed(_) => EndReason::Gone,

@@ -7,11 +7,11 @@ use alloy_signer::SignerSync;
 use alloy_signer_local::PrivateKeySigner;
 use tokio::sync::Mutex;
 
-/// The keys that the node has.
+/// The private keys with which a development node signs for its clients.
 #[derive(Debug, Default)]
 pub(crate) struct Wallet {
     signers: Vec<PrivateKeySigner>,
-    /// One transaction at a time: each gets the nonce after the one before.
+    /// Serialises the sending of transactions, so that each gets the next nonce.
     pub(crate) sending: Mutex<()>,
 }
 
@@ -29,7 +29,7 @@ impl Wallet {
         signer.ok_or_else(RpcError::unknown_account)
     }
 
-    /// Signs a message with the prefix that keeps it from being a transaction (EIP-191).
+    /// Signs a message with the EIP-191 prefix, which prevents its use as a transaction.
     pub(crate) fn sign_message(&self, address: Address, message: &Bytes) -> RpcResult<Bytes> {
         let signature =
             self.signer(address)?.sign_message_sync(message).map_err(RpcError::server)?;

@@ -23,7 +23,7 @@ use tokio::{
     time::timeout,
 };
 
-/// How often a short read yields and retries before it moves to a worker thread.
+/// The number of attempts to run a short read inline before it moves to a worker thread.
 const SHORT_READ_TRIES: usize = 4;
 
 /// The cost class of a read. A read never waits for a thread behind one of another class.
@@ -31,13 +31,13 @@ const SHORT_READ_TRIES: usize = 4;
 pub(crate) enum ReadClass {
     /// A read of microseconds for which [`Workers::short_read`] had no thread.
     Lookup,
-    /// One stored transaction or receipt.
+    /// A read of one stored transaction or receipt.
     Excerpt,
     /// A read that is short, or that yields.
     General,
     /// A search with few results, while the pool of general reads is busy.
     SmallSearch,
-    /// A whole block or the whole mempool, whose encoding cannot yield.
+    /// A read of a whole block or the whole mempool, whose encoding cannot yield.
     Bulk,
 }
 
@@ -46,8 +46,8 @@ pub(crate) enum ReadClass {
 #[derive(Clone, Debug)]
 pub(crate) struct Workers {
     pub(crate) runtime: Handle,
-    /// Has one permit less than the runtime has threads, so that reads that wait for the disk
-    /// cannot occupy all of them.
+    /// Limits the reads that run on async threads. It has one permit fewer than the runtime has
+    /// threads, so that reads that wait for the disk cannot occupy all of them.
     short_reads: Arc<Semaphore>,
     /// One pool for each [`ReadClass`].
     reads: [Arc<Pool>; 5],
@@ -88,7 +88,8 @@ impl Workers {
     }
 
     /// Runs a read of microseconds on the caller's thread, because moving it to a worker would take
-    /// longer. Returns `None` if the read does, or if the threads stay busy with other short reads.
+    /// longer. Returns `None` if `work` returns `None`, or if the threads stay busy with other
+    /// short reads.
     pub(crate) async fn short_read<T>(
         &self,
         work: impl FnOnce() -> RpcResult<Option<T>>,
@@ -128,12 +129,12 @@ impl Workers {
         &self,
         work: impl FnOnce(&CancelToken) -> RpcResult<T> + Send + 'static,
     ) -> RpcResult<T> {
-        let (running_ms, error): (_, fn() -> RpcError) = if self.has_long_calls {
+        let (timeout_ms, error): (_, fn() -> RpcError) = if self.has_long_calls {
             (RPC_READ_TIMEOUT_MS, read_timeout_error)
         } else {
             (RPC_EVM_TIMEOUT_MS, timeout_error)
         };
-        self.calls.run(running_ms, Box::new(work), error).await
+        self.calls.run(timeout_ms, Box::new(work), error).await
     }
 
     /// Runs a call that may extend its time limit to that of a trace request.
@@ -141,9 +142,10 @@ impl Workers {
         &self,
         work: impl FnOnce(&CancelToken) -> RpcResult<T> + Send + 'static,
     ) -> RpcResult<T> {
-        let wait = Duration::from_millis(RPC_THREAD_WAIT_MS);
-        let _permit =
-            timeout(wait, self.traces.acquire()).await.map_err(|_| read_timeout_error())?;
+        let queue_timeout = Duration::from_millis(RPC_THREAD_WAIT_MS);
+        let _permit = timeout(queue_timeout, self.traces.acquire())
+            .await
+            .map_err(|_| read_timeout_error())?;
         self.call(work).await
     }
 
@@ -157,7 +159,7 @@ impl Workers {
     }
 }
 
-/// geth's text.
+/// Returns geth's error for an EVM call that exceeded its timeout.
 pub(crate) fn timeout_error() -> RpcError {
     let seconds = RPC_EVM_TIMEOUT_MS / 1000;
     RpcError::server(format!("execution aborted (timeout = {seconds}s)"))

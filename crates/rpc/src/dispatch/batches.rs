@@ -22,10 +22,11 @@ use jsonrpsee::{
 use std::{iter, sync::Arc, time::Duration};
 use tokio::time::timeout;
 
-/// Reads of one batch that run at the same time. More would only hold more responses in memory.
+/// The maximum number of reads of one batch that run concurrently. More would only hold more
+/// responses in memory.
 const READ_WIDTH: usize = 4;
 
-/// The outermost layer.
+/// The outermost middleware layer, which executes JSON-RPC batches.
 pub(super) struct Batches<S> {
     inner: S,
     routes: Arc<Routes>,
@@ -69,10 +70,11 @@ impl<S: Service> RpcServiceT for Batches<S> {
         let mut responses = Responses::new(ids, self.response_bytes_max, connection);
         let inner = self.inner.clone();
         let routes = self.routes.clone();
-        let time = self.timeout;
+        let batch_timeout = self.timeout;
         async move {
-            let ran = timeout(time, run(&inner, &routes, entries, &mut responses)).await;
-            if let Err(error) = ran.unwrap_or_else(|_| Err(read_timeout_error())) {
+            let outcome =
+                timeout(batch_timeout, run(&inner, &routes, entries, &mut responses)).await;
+            if let Err(error) = outcome.unwrap_or_else(|_| Err(read_timeout_error())) {
                 responses.fail_rest(&error.into());
             }
             responses.finish()
@@ -131,13 +133,13 @@ async fn run(
             }
             continue;
         }
-        let width = match kind {
+        let concurrency = match kind {
             Kind::Read => READ_WIDTH,
             Kind::Send => group.len(),
             Kind::Exclusive => 1,
         };
         let calls: Vec<_> = group.into_iter().map(|entry| run_entry(inner, entry)).collect();
-        let mut calls = stream::iter(calls).buffered(width);
+        let mut calls = stream::iter(calls).buffered(concurrency);
         while let Some(response) = calls.next().await {
             responses.push(response)?;
         }
@@ -160,13 +162,13 @@ pub(super) fn method<'a>(entry: &'a Entry<'_>) -> &'a str {
     entry.as_ref().map_or("", BatchEntry::method_name)
 }
 
-/// The text of a batch's response while it grows.
+/// Builds the JSON text of a batch's response, within the size limit and the memory budget.
 struct Responses<'a> {
     text: String,
     /// Ids of the entries that have no response yet; `None` for a notification.
     ids: std::vec::IntoIter<Option<Id<'a>>>,
     bytes_max: usize,
-    /// Is charged for the text.
+    /// The connection whose memory budget is charged for the text.
     connection: Option<Arc<Connection>>,
     held: Option<MemoryReservation>,
 }
@@ -180,8 +182,8 @@ impl<'a> Responses<'a> {
         Self { text: String::new(), ids: ids.into_iter(), bytes_max, connection, held: None }
     }
 
-    /// Adds the response to the next entry, if there is room. The first response has only its
-    /// method's limit.
+    /// Adds the response to the next entry, if it fits. The first response is subject only to its
+    /// method's size limit.
     fn push(&mut self, response: MethodResponse) -> RpcResult<()> {
         if matches!(self.ids.as_slice(), [Some(_), ..]) {
             let bytes = self.text.len() + response.as_json().get().len() + 2;
@@ -207,7 +209,7 @@ impl<'a> Responses<'a> {
         self.text += &into_text(response);
     }
 
-    /// Gives `error` to the calls that have no response.
+    /// Responds with `error` to all calls that have no response yet.
     fn fail_rest(&mut self, error: &ErrorObjectOwned) {
         for id in std::mem::take(&mut self.ids).flatten() {
             self.append(MethodResponse::error(id, error.borrow()));

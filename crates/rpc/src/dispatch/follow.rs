@@ -31,12 +31,13 @@ pub(super) async fn respond(
     let Some(follower) = api.backend.follower().filter(|_| local.is_success()) else {
         return local;
     };
-    let own = serde_json::from_str::<Value>(local.as_ref()).unwrap_or_default()["result"].take();
+    let local_result =
+        serde_json::from_str::<Value>(local.as_ref()).unwrap_or_default()["result"].take();
     let result = match route {
         FollowerRoute::PendingNonce if call.params[1] == "pending" => {
-            pending_nonce(follower, call, &own).await
+            pending_nonce(follower, call, &local_result).await
         }
-        FollowerRoute::UnknownTransaction if own.is_null() => {
+        FollowerRoute::UnknownTransaction if local_result.is_null() => {
             follower.ask(call).await.map(as_pending)
         }
         FollowerRoute::Fee => fee(&api, follower, call).await,
@@ -49,12 +50,18 @@ pub(super) async fn respond(
 }
 
 /// Returns the upstream's nonce, unless a lagging upstream reports one below the local nonce.
-async fn pending_nonce(follower: &dyn FollowBackend, call: Call, own: &Value) -> Option<Value> {
-    let theirs = follower.ask(call).await?;
-    (U64::deserialize(&theirs).ok()? > U64::deserialize(own).ok()?).then_some(theirs)
+async fn pending_nonce(
+    follower: &dyn FollowBackend,
+    call: Call,
+    local_result: &Value,
+) -> Option<Value> {
+    let upstream_nonce = follower.ask(call).await?;
+    (U64::deserialize(&upstream_nonce).ok()? > U64::deserialize(local_result).ok()?)
+        .then_some(upstream_nonce)
 }
 
-/// Removes a transaction's place in a block, because that block has not been validated here.
+/// Sets a transaction's block and index fields to null, because that block has not been validated
+/// here.
 fn as_pending(mut transaction: Value) -> Value {
     for field in ["blockHash", "blockNumber", "blockTimestamp", "transactionIndex"] {
         if let Some(value) = transaction.get_mut(field) {
@@ -64,11 +71,11 @@ fn as_pending(mut transaction: Value) -> Value {
     transaction
 }
 
-/// Returns the upstream's suggestion, which is requested once for each head.
+/// Returns the upstream's fee suggestion, which is requested once for each head.
 async fn fee(api: &Api, follower: &dyn FollowBackend, call: Call) -> Option<Value> {
     let head = api.store.head().hash();
     let method = call.method.clone();
-    let cached = api.upstream_fees.lock().get(&method).filter(|(at, _)| *at == head).cloned();
+    let cached = api.upstream_fees.lock().get(&method).filter(|(hash, _)| *hash == head).cloned();
     if let Some((_, fee)) = cached {
         return Some(fee);
     }

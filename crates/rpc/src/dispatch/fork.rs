@@ -1,4 +1,4 @@
-//! Middleware that sends a fork's reads of the other chain's blocks to the upstream.
+//! Middleware that routes reads of pre-fork blocks, those up to the fork block, to the upstream.
 //!
 //! Each method declares its [`ForkRoute`], and only reads have one. Tags are resolved to numbers
 //! first. Upstream data above the fork block is never returned, because the upstream chain has
@@ -38,6 +38,7 @@ use serde_json::{
 };
 use std::sync::Arc;
 
+/// The middleware layer that serves a forked chain's pre-fork blocks from the upstream.
 #[derive(Clone)]
 pub(super) struct Fork<S> {
     inner: S,
@@ -47,7 +48,8 @@ pub(super) struct Fork<S> {
     response_bytes_max: usize,
 }
 
-/// The result of a call that is not answered as on any other chain.
+/// The JSON result of a call that fork routing has served; `None` if the local method must serve
+/// it.
 type Routed = RpcResult<Option<Box<RawValue>>>;
 
 impl<S: Service> Fork<S> {
@@ -60,7 +62,8 @@ impl<S: Service> Fork<S> {
         Self { inner, api, routes, old_filters: Arc::default(), response_bytes_max }
     }
 
-    /// Parameters that do not parse are left to the local method, which has the error's text.
+    /// Routes a call according to its method's [`ForkRoute`]. Parameters that do not parse are left
+    /// to the local method, which reports the error.
     async fn route(
         &self,
         base: &Base,
@@ -69,21 +72,21 @@ impl<S: Service> Fork<S> {
         params: &str,
     ) -> Routed {
         let Declaration { block, fork: route, .. } = declaration;
-        let forked = base.origin().number;
+        let fork_block = base.origin().number;
         let call = || self.decode_call(method, params);
         // The last block for which the upstream serves the call.
-        let last = match route {
+        let last_upstream_block = match route {
             ForkRoute::Local => return Ok(None),
             ForkRoute::StateOrPosition(index, key) if has_position(params, index, key) => {
-                Some(forked)
+                Some(fork_block)
             }
             ForkRoute::State | ForkRoute::StateOrPosition(..) | ForkRoute::Listing => {
-                forked.checked_sub(1)
+                fork_block.checked_sub(1)
             }
-            ForkRoute::Block | ForkRoute::Proof => Some(forked),
+            ForkRoute::Block | ForkRoute::Proof => Some(fork_block),
             ForkRoute::BlockAs(standard) => {
                 method = standard;
-                Some(forked)
+                Some(fork_block)
             }
             ForkRoute::EncodedBlock => return route_encoded_block(base, call()?).await,
             ForkRoute::BlockPair => return self.route_block_pair(base, call()?).await,
@@ -103,10 +106,10 @@ impl<S: Service> Fork<S> {
         // The other parameters may be large, and are read here only for the upstream.
         let Some(id) = self.named_block(params, block) else { return Ok(None) };
         let number = self.number_of(base, id).await?;
-        let Some(number) = number.filter(|number| Some(*number) <= last) else {
+        let Some(number) = number.filter(|number| Some(*number) <= last_upstream_block) else {
             return match route {
                 ForkRoute::Proof => Err(RpcError::server(format!(
-                    "a fork has no proofs above block {forked}, at which it begins"
+                    "a fork has no proofs above block {fork_block}, at which it begins"
                 ))),
                 ForkRoute::Listing => Err(RpcError::server(
                     "a fork cannot list the state of the chain that it continues",
@@ -119,8 +122,8 @@ impl<S: Service> Fork<S> {
         Ok(Some(base.call_cached(Call::encoded(method, params), |_| true).await?))
     }
 
-    /// Returns parameters in the form that the upstream takes, with `number` as their block. One
-    /// that is too dense to decode stays as it is.
+    /// Returns parameters in the form that the upstream takes, with `number` as their block. A
+    /// parameter with too many JSON items to decode is passed on unchanged.
     fn upstream_params(
         &self,
         params: &str,
@@ -190,23 +193,25 @@ impl<S: Service> Fork<S> {
     async fn route_block_pair(&self, base: &Base, mut call: Call) -> Routed {
         let mut numbers = Vec::new();
         let ends = call.params.as_array_mut().into_iter().flatten().take(2);
-        for named in ends.filter(|named| !named.is_null()) {
-            let id =
-                named.as_u64().map(BlockId::from).or_else(|| BlockId::deserialize(&*named).ok());
+        for block_param in ends.filter(|block_param| !block_param.is_null()) {
+            let id = block_param
+                .as_u64()
+                .map(BlockId::from)
+                .or_else(|| BlockId::deserialize(&*block_param).ok());
             let Some(id) = id else { return Ok(None) };
             let Some(number) = self.number_of(base, id).await? else { return Ok(None) };
             if let BlockId::Number(_) = id {
-                *named = json!(number);
+                *block_param = json!(number);
             }
             numbers.push(number);
         }
-        let forked = base.origin().number;
+        let fork_block = base.origin().number;
         match numbers[..] {
-            [last] | [_, last] if last <= forked => {
+            [last] | [_, last] if last <= fork_block => {
                 Ok(Some(base.call_cached(call, |_| true).await?))
             }
-            [first, _] if first < forked => Err(RpcError::invalid_params(format!(
-                "the range cannot span block {forked}, at which this fork begins"
+            [first, _] if first < fork_block => Err(RpcError::invalid_params(format!(
+                "the range cannot span block {fork_block}, at which this fork begins"
             ))),
             _ => Ok(None),
         }
@@ -236,29 +241,39 @@ impl<S: Service> Fork<S> {
         }
     }
 
-    /// `names_its_block` holds if the result of the call has a `blockNumber`, which saves a
-    /// request.
-    async fn route_transaction(&self, base: &Base, call: Call, names_its_block: bool) -> Routed {
+    /// Routes a method whose first parameter is a transaction hash. `result_has_block_number` is
+    /// true if the call's result has a `blockNumber`, which saves a request.
+    async fn route_transaction(
+        &self,
+        base: &Base,
+        call: Call,
+        result_has_block_number: bool,
+    ) -> Routed {
         let Ok(hash) = B256::deserialize(&call.params[0]) else { return Ok(None) };
         let is_pooled = self.api.pool.read().by_hash(&hash).is_some();
         if is_pooled || self.api.store.transaction(&hash)?.is_some() {
             return Ok(None);
         }
-        let locator = if names_its_block { &call.method } else { "eth_getTransactionByHash" };
-        let is_old = |found: &str| old_number(base, found, "blockNumber").is_some();
+        let lookup_method =
+            if result_has_block_number { &call.method } else { "eth_getTransactionByHash" };
+        let is_pre_fork = |found: &str| old_number(base, found, "blockNumber").is_some();
         // A transaction that a revert has removed is unknown, with or without the upstream.
         let is_local = base.is_local_transaction(&hash);
         let retry = if is_local { Retry::Brief } else { Retry::Full };
-        let found =
-            match base.call_cached_with(Call::new(locator, json!([hash])), retry, is_old).await {
-                Err(_) if is_local => return Ok(None),
-                found => found?,
-            };
-        Ok(match is_old(found.get()) {
-            false => None,
-            true if locator == call.method => Some(found),
-            true => Some(base.call_cached(call, |_| true).await?),
-        })
+        let found = match base
+            .call_cached_with(Call::new(lookup_method, json!([hash])), retry, is_pre_fork)
+            .await
+        {
+            Err(_) if is_local => return Ok(None),
+            found => found?,
+        };
+        if !is_pre_fork(found.get()) {
+            return Ok(None);
+        }
+        if lookup_method == call.method {
+            return Ok(Some(found));
+        }
+        Ok(Some(base.call_cached(call, |_| true).await?))
     }
 }
 
@@ -293,7 +308,7 @@ fn add_hex_prefixes(value: &mut Value) {
     }
 }
 
-/// Returns a number in the upstream's JSON, unless it lies above the forked block.
+/// Returns the block number at `key` in the upstream's JSON, unless it lies above the forked block.
 fn old_number(base: &Base, json: &str, key: &str) -> Option<u64> {
     let number = U64::deserialize(serde_json::from_str::<Value>(json).ok()?.get(key)?).ok()?;
     Some(number.to()).filter(|number| *number <= base.origin().number)
@@ -315,15 +330,15 @@ impl<S: Service> RpcServiceT for Fork<S> {
             is_routed.then_some((base, route))
         });
         let Some((base, route)) = routed else { return Either::Left(self.inner.call(request)) };
-        let fork = self.clone();
+        let layer = self.clone();
         let declaration = route.declaration;
         let bytes_max = route.response_bytes_max;
         Either::Right(Box::pin(async move {
             let params = request.params.as_deref().map_or("[]", RawValue::get);
-            let routed = fork.route(&base, declaration, &request.method, params).await;
+            let routed = layer.route(&base, declaration, &request.method, params).await;
             match routed.transpose() {
                 Some(result) => Responder::new(request.id, bytes_max).respond(result),
-                None => fork.inner.call(request).await,
+                None => layer.inner.call(request).await,
             }
         }))
     }

@@ -11,10 +11,10 @@ use serde_json::Deserializer;
 const MARKER: char = '\0';
 /// The start of every response, up to its id.
 const HEAD: &str = r#"{"jsonrpc":"2.0","id":"#;
-/// The start of a marked id in JSON.
+/// The JSON prefix of an id string that starts with [`MARKER`].
 const MARKED: &str = r#""\u0000"#;
 
-/// Returns the id with this JSON; `None` for an object or array.
+/// Parses a request id from its JSON text; `None` for an object or array.
 pub(super) fn parse(json: &str) -> Option<Id<'_>> {
     if let Ok(number) = json.parse() {
         return Some(Id::Number(number));

@@ -10,7 +10,8 @@ use std::{
 };
 use tokio_util::task::AbortOnDropHandle;
 
-/// A handle to the public port's methods that does not keep the server alive.
+/// Serves the RPC calls that other members forward to this one. It holds weak references, so it
+/// does not keep the server alive.
 #[derive(Clone)]
 pub struct MemberCalls(Weak<Dispatcher>, Weak<ClusterFilters>);
 

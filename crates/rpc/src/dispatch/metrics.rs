@@ -76,10 +76,10 @@ impl<S: Service> RpcServiceT for Metrics<S> {
 
     fn call<'a>(&self, request: Request<'a>) -> impl Future<Output = MethodResponse> + Send + 'a {
         let series = self.start(&request.method);
-        let started = Instant::now();
+        let started_at = Instant::now();
         self.inner.call(request).map(move |response| {
             if let Some(series) = series {
-                series.end(&response, started.elapsed().as_secs_f64());
+                series.end(&response, started_at.elapsed().as_secs_f64());
             }
             response
         })
@@ -95,9 +95,9 @@ impl<S: Service> RpcServiceT for Metrics<S> {
     fn batch<'a>(&self, batch: Batch<'a>) -> impl Future<Output = Vec<MethodResponse>> + Send + 'a {
         let series: Vec<_> =
             batch.iter().map(|entry| self.start(entry.as_ref().ok()?.method_name())).collect();
-        let started = Instant::now();
+        let started_at = Instant::now();
         self.inner.batch(batch).map(move |responses| {
-            let seconds = started.elapsed().as_secs_f64();
+            let seconds = started_at.elapsed().as_secs_f64();
             for (series, response) in series.into_iter().zip(&responses) {
                 if let Some(series) = series {
                     series.end(response, seconds);

@@ -18,12 +18,13 @@ use serde::{
 use serde_json::value::RawValue;
 use std::{borrow::Cow, fmt, sync::Arc};
 
-/// A request.
+/// A parsed JSON-RPC request: a single entry or a batch.
 pub(super) enum Parsed<'a> {
     /// One entry, or a text that is refused as a whole.
     Single(Entry<'a>),
     Batch(Vec<Entry<'a>>),
-    /// As in geth, the response is an array of one error with the id of the first call.
+    /// A batch with too many entries. As in geth, the response is an array of one error with the id
+    /// of the first call.
     BatchTooLarge(BatchEntryErr<'a>),
 }
 

@@ -33,7 +33,8 @@ fn reads_pool(api: &Api, routes: &Routes, entry: &BatchEntry<'_>) -> bool {
     }
 }
 
-/// Consults only memory: searching the stored blocks would cost more than the wait.
+/// Returns whether a transaction is neither pooled nor in a recent block. It consults only memory:
+/// searching the stored blocks would cost more than the wait.
 fn is_unknown(api: &Api, hash: &B256) -> bool {
     let is_pooled = api.pool.read().by_hash(hash).is_some();
     !is_pooled && api.store.recent_transaction(hash).is_none()

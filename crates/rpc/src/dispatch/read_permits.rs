@@ -32,7 +32,8 @@ impl<S: Service> RpcServiceT for ReadPermits<S> {
 
     fn call<'a>(&self, request: Request<'a>) -> impl Future<Output = MethodResponse> + Send + 'a {
         let message = request.extensions.get::<Arc<Message>>();
-        let needs_permit = || self.routes.get(&*request.method).is_some_and(|it| it.needs_permit);
+        let needs_permit =
+            || self.routes.get(&*request.method).is_some_and(|route| route.needs_permit);
         let Some(message) = message.filter(|_| needs_permit()).cloned() else {
             return Either::Left(self.inner.call(request));
         };

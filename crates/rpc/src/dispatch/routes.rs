@@ -12,7 +12,7 @@ use alloy_primitives::map::HashMap;
 use blockraft_primitives::limits::RPC_BLOCK_RESPONSE_BYTES_MAX;
 use jsonrpsee::{MethodCallback, types::Request};
 
-/// The table that every layer of the middleware reads, by the name of the method.
+/// A port's methods by name. Every middleware layer reads this table.
 pub(super) type Routes = HashMap<&'static str, Route>;
 
 /// A method that a port serves.
@@ -39,7 +39,7 @@ pub(super) fn routes(module: &Module, response_bytes_max: usize) -> Routes {
 }
 
 impl Route {
-    /// Fails if the caller lacks the method's key, or a list of the call has too many items.
+    /// Fails if the caller lacks the method's key, or a list in the parameters has too many items.
     pub(super) fn check(&self, request: &Request<'_>) -> RpcResult<()> {
         match self.declaration.access {
             Access::AdminKey if !is_admin() => Err(RpcError::new(UNAUTHORIZED, "Unauthorized")),

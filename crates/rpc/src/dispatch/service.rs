@@ -52,13 +52,13 @@ impl MethodService {
                 .map(|(bytes,): (Bytes,)| raw.push(bytes));
             calls.push((Responder::new(request.id, self.response_bytes_max), parsed));
         }
-        // A node that is stopping may have no verdict on the last ones.
-        let mut verdicts = self.api.submit_all(raw).await.into_iter();
-        let mut verdict =
-            || -> RpcResult<_> { Ok(verdicts.next().unwrap_or(Err(SubmitError::ShuttingDown))?) };
+        // A node that is stopping may return no result for the last transactions.
+        let mut results = self.api.submit_all(raw).await.into_iter();
+        let mut next_result =
+            || -> RpcResult<_> { Ok(results.next().unwrap_or(Err(SubmitError::ShuttingDown))?) };
         calls
             .into_iter()
-            .map(|(responder, parsed)| responder.respond(parsed.and_then(|()| verdict())))
+            .map(|(responder, parsed)| responder.respond(parsed.and_then(|()| next_result())))
             .collect()
     }
 }
@@ -124,9 +124,9 @@ impl RpcServiceT for MethodService {
     fn batch<'a>(&self, batch: Batch<'a>) -> impl Future<Output = Vec<MethodResponse>> + Send + 'a {
         let service = self.clone();
         async move {
-            let are_sends = batch.iter().all(|entry| method(entry) == SEND_RAW);
+            let are_submissions = batch.iter().all(|entry| method(entry) == SEND_RAW);
             // A grouped submission accepts known transactions.
-            if are_sends
+            if are_submissions
                 && !service.api.rules.rejects_known_transactions
                 && service.routes.contains_key(SEND_RAW)
             {

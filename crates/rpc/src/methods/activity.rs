@@ -18,7 +18,7 @@ use revm::context::result::ExecutionResult;
 use std::sync::Arc;
 use tokio::sync::broadcast::error::RecvError;
 
-/// Transactions of one block that get a line each.
+/// The maximum number of transactions in a block for which each gets its own line.
 const TRANSACTION_LINES_MAX: usize = 100;
 
 impl Api {
@@ -39,9 +39,8 @@ impl Api {
                 continue;
             }
             let reader = self.clone();
-            let described =
-                self.workers.call(move |cancel| describe(&reader, &block, cancel)).await;
-            match described {
+            let outcome = self.workers.call(move |cancel| describe(&reader, &block, cancel)).await;
+            match outcome {
                 Ok(lines) => self.print_lines(lines),
                 Err(error) => tracing::debug!(?error, "failed to print the summary of a block"),
             }
@@ -54,7 +53,7 @@ impl Api {
     }
 }
 
-/// The lines of a block.
+/// Returns the activity log lines of a block and its transactions.
 fn describe(
     api: &Api,
     block: &Arc<SealedBlock>,
@@ -94,7 +93,7 @@ fn describe(
 fn transaction_line(
     block: &SealedBlock,
     index: usize,
-    ran: Option<&ExecutionResult>,
+    result: Option<&ExecutionResult>,
 ) -> ActivityLine {
     let tx = &block.transactions[index];
     let method = match (tx.is_create(), tx.input().first_chunk::<4>()) {
@@ -102,7 +101,7 @@ fn transaction_line(
         (false, None) => "transfer".to_owned(),
         (false, Some(selector)) => function_text(Selector::from(*selector)),
     };
-    let failure = match ran {
+    let failure = match result {
         Some(ExecutionResult::Revert { output, .. }) => format!(" {}", revert_reason(output)),
         Some(ExecutionResult::Halt { reason, .. }) => format!(" failed: {}", halt_text(reason)),
         Some(ExecutionResult::Success { .. }) | None => String::new(),

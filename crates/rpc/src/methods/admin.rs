@@ -1,5 +1,5 @@
-//! `admin_…` as geth's users read it, and `debug_chainConfig`: this node, its peers and its chain's
-//! configuration.
+//! The `admin_` methods in geth's format, and `debug_chainConfig`: this node, its peers and its
+//! chain's configuration.
 
 use crate::{
     context::api::Api,
@@ -19,12 +19,13 @@ pub(crate) fn register(module: &mut Module) {
     });
 }
 
-/// There is no peer-to-peer network, hence no `enode` and no port of discovery.
+/// Returns the result of `admin_nodeInfo`. There is no peer-to-peer network, hence no `enode` and
+/// no discovery port.
 fn node_info(api: &Api) -> Value {
     let cluster = api.cluster.borrow();
-    let own = cluster.members.iter().find(|member| member.id == cluster.node_id);
-    let listen = own.map_or("", |member| &member.raft_addr);
-    let (ip, port) = listen.rsplit_once(':').unwrap_or((listen, "0"));
+    let local_member = cluster.members.iter().find(|member| member.id == cluster.node_id);
+    let listen_addr = local_member.map_or("", |member| &member.raft_addr);
+    let (ip, port) = listen_addr.rsplit_once(':').unwrap_or((listen_addr, "0"));
     let head = api.store.head();
     let genesis = api.store.genesis();
     json!({
@@ -33,7 +34,7 @@ fn node_info(api: &Api) -> Value {
         "enode": "",
         "ip": ip,
         "ports": { "discovery": 0, "listener": port.parse::<u16>().unwrap_or(0) },
-        "listenAddr": listen,
+        "listenAddr": listen_addr,
         "protocols": { "eth": {
             "network": genesis.spec.chain_id,
             "genesis": genesis.hash(),
@@ -43,7 +44,7 @@ fn node_info(api: &Api) -> Value {
     })
 }
 
-/// The other members of the cluster.
+/// Returns the result of `admin_peers`: the other members of the cluster.
 fn peers(api: &Api) -> Vec<Value> {
     let cluster = api.cluster.borrow();
     let peer = |member: &MemberStatus| {

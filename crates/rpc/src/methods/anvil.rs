@@ -1,7 +1,7 @@
 //! anvil's dialect: the methods and responses in which anvil differs from geth.
 //!
-//! [`install`] replaces methods and rewrites their responses, and [`rules()`] adjusts the methods
-//! that stay. The differences that remain are listed in `docs/use/anvil-differences.md`.
+//! [`install`] replaces methods and rewrites their responses, and [`rules()`] adjusts the other
+//! methods. The differences that remain are listed in `docs/use/anvil-differences.md`.
 
 mod blobs;
 mod bundle;
@@ -37,17 +37,18 @@ use serde_json::Value;
 use std::sync::Arc;
 use wall_time::WallTime;
 
-/// The lowest tip that is suggested, and that of a request without one: 1 gwei.
+/// The lowest suggested tip, and the default for a request without one: 1 gwei.
 const TIP_DEFAULT: u128 = 1_000_000_000;
 
-/// The records that anvil's methods read, each of which needs a task to keep it current.
+/// The recorders that anvil's methods read. Each needs a background task to stay current.
 pub(crate) type Recorders = (Arc<Blobs>, Arc<WallTime>);
 
 /// Converts the methods to anvil's dialect, if the chain uses it.
 pub(crate) fn install(module: &mut Module) -> Option<Recorders> {
     let api = module.api().clone();
     options(&api.store)?;
-    let (blobs, wall_time): Recorders = (Arc::new(Blobs::new(&api)), Arc::default());
+    let blobs = Arc::new(Blobs::new(&api));
+    let wall_time = Arc::new(WallTime::default());
     module.provide(blobs.clone());
     module.provide(wall_time.clone());
     register_public(module);
@@ -87,8 +88,8 @@ pub(super) fn register_public(module: &mut Module) {
     module.add(Run::Inline, "eth_protocolVersion", Replacement, |_, ()| Ok(1));
 }
 
-/// The test methods that anvil reads in another way than Hardhat, and those that only this dialect
-/// allows.
+/// Registers the test methods that anvil interprets differently from Hardhat, and those that only
+/// this dialect allows.
 pub(super) fn register_test_methods(module: &mut Module) {
     wallet::register(module);
     module.add(Run::Read, "anvil_nodeInfo", Replacement, |api, ()| node_info(api, gas_price(api)?));
@@ -135,7 +136,7 @@ pub(super) fn register_test_methods(module: &mut Module) {
     );
 }
 
-/// Returns the suggested price of gas.
+/// Returns the suggested gas price.
 fn gas_price(api: &Api) -> RpcResult<u128> {
     let options = options(&api.store).unwrap_or_default();
     Ok(match api.next_base_fee() {

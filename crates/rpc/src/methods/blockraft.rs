@@ -19,8 +19,8 @@ use jsonrpsee::{
 };
 use std::sync::Arc;
 
-/// The generated server accepts surplus parameters and does not name a wrong one, so geth's checks
-/// come first.
+/// Registers the `blockraft_` methods. The generated server accepts surplus parameters and does not
+/// name an invalid one, so geth's checks run first.
 pub(crate) fn register(module: &mut Module) {
     let status = Declaration { pool: PoolRead::UnknownHash, ..LOCAL_READ };
     add_checked::<()>(module, "blockraft_status", LOCAL_READ);

@@ -10,7 +10,7 @@ pub(super) use logs::ConsoleLogs;
 use alloy_primitives::{Selector, TxKind};
 use revm::context::TxEnv;
 
-/// Characters of a text that a contract or its caller chose.
+/// Maximum number of characters that are printed of a text that a contract or its caller controls.
 const TEXT_LEN_MAX: usize = 1_000;
 
 /// Formats a call as `eth_call deposit() to 0x… execution reverted: reason`.
@@ -36,15 +36,15 @@ fn sanitize(text: &str) -> String {
         c.is_control()
             || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}')
     };
-    let mut plain = String::new();
+    let mut sanitized = String::new();
     for (index, c) in text.chars().enumerate() {
         match c {
-            _ if index == TEXT_LEN_MAX => return plain + "…",
-            c if is_harmful(c) => plain.extend(c.escape_default()),
-            c => plain.push(c),
+            _ if index == TEXT_LEN_MAX => return sanitized + "…",
+            c if is_harmful(c) => sanitized.extend(c.escape_default()),
+            c => sanitized.push(c),
         }
     }
-    plain
+    sanitized
 }
 
 #[cfg(test)]

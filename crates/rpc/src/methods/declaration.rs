@@ -11,7 +11,7 @@ use super::lists::ListLimit;
 pub struct Declaration {
     /// The credential that a caller needs.
     pub access: Access,
-    /// The effect on the chain.
+    /// The effect of a call on the chain.
     pub effect: Effect,
     /// The parameter that names a block.
     pub block: BlockParam,
@@ -19,11 +19,11 @@ pub struct Declaration {
     pub fork: ForkRoute,
     /// The source of the result on a node that follows another chain.
     pub follower: FollowerRoute,
-    /// The calls that read the pool.
+    /// The condition under which a call reads the pool.
     pub pool: PoolRead,
     /// The limit on the size of a response.
     pub response: ResponseLimit,
-    /// The limits that are checked before the parameters are decoded.
+    /// The limits on list lengths, which are checked before the parameters are decoded.
     pub lists: &'static [ListLimit],
 }
 
@@ -37,13 +37,13 @@ impl Declaration {
 /// The credential that a method requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// None.
+    /// The method needs no credential.
     Public,
-    /// The test key, on a node that has one.
+    /// The method needs the test key, on a node that has one.
     TestKey,
-    /// The admin key.
+    /// The method needs the admin key.
     AdminKey,
-    /// A token of the Engine API, which its port checks.
+    /// The method needs a JWT, which the Engine API's port checks.
     EngineToken,
 }
 
@@ -63,15 +63,15 @@ pub enum Effect {
 pub enum BlockParam {
     /// The method names no block.
     None,
-    /// The parameter at this index.
+    /// The block is the parameter at this index.
     At(usize),
-    /// A field of the object at this index.
+    /// The block is this field of the object at this index.
     Field(usize, &'static str),
-    /// `fromBlock` and `toBlock` of the object at this index.
+    /// The blocks are `fromBlock` and `toBlock` of the object at this index.
     Range(usize),
 }
 
-/// The route of a method on a fork.
+/// Selects the calls of a method that a fork sends to its upstream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ForkRoute {
     /// The fork serves every call itself.
@@ -110,11 +110,11 @@ pub enum ForkRoute {
 /// A method whose range of blocks may span the forked block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RangeRoute {
-    /// Returns the logs that match a filter.
+    /// A query for the logs that match a filter.
     Logs,
-    /// Returns the traces that match a filter.
+    /// A query for the traces that match a filter.
     Traces,
-    /// Returns a fee history.
+    /// A query for the fee history.
     FeeHistory,
     /// Installs a log filter.
     NewFilter,
@@ -124,78 +124,81 @@ pub enum RangeRoute {
     FilterChanges,
 }
 
-/// The result of an explorer's method that names a block.
+/// The data that an Otterscan method returns for a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExplorerBlock {
-    /// The header.
+    /// The block header.
     Header,
     /// Whether an account has code.
     HasCode,
     /// The block with its fees.
     Details,
-    /// A page of the transactions.
+    /// A page of the block's transactions.
     Transactions,
 }
 
-/// The result of an explorer's method that names a transaction.
+/// The data that an Otterscan method derives from a transaction's trace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExplorerTrace {
-    /// All calls.
+    /// All call frames of the transaction.
     Calls,
-    /// Internal transfers, creations and destructions.
+    /// Internal value transfers, contract creations and self-destructs.
     Operations,
-    /// The revert data.
+    /// The transaction's revert data.
     Error,
 }
 
-/// The direction of an explorer's search.
+/// The direction of an Otterscan search for an account's transactions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SearchDirection {
-    /// Towards the genesis.
+    /// Searches older blocks, towards the genesis.
     Before,
-    /// Towards the head.
+    /// Searches newer blocks, towards the head.
     After,
 }
 
 /// The part of a result that a following node takes from its upstream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FollowerRoute {
-    /// None.
+    /// The node serves the whole result from its own data.
     Local,
-    /// The nonce at `pending`.
+    /// The upstream supplies the nonce at `pending`.
     PendingNonce,
-    /// A transaction that the follower does not know.
+    /// The upstream supplies transactions that the following node does not know.
     UnknownTransaction,
-    /// A suggested fee.
+    /// The upstream supplies the suggested fee.
     Fee,
-    /// The verdict on a transaction, which the gateway forwards.
+    /// The upstream supplies the result of a submitted transaction, which the gateway forwards to
+    /// it.
     Submission,
 }
 
-/// The calls of a method that read the pool. A member applies its logged admissions before them.
+/// The condition under which a call reads the pool. Before such a call, a member applies the
+/// admissions that are in its log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PoolRead {
-    /// None.
+    /// No call reads the pool.
     Never,
-    /// Those that name the `pending` block.
+    /// A call reads the pool if it names the `pending` block.
     AtPending,
-    /// Those whose first parameter is the hash of a transaction that is not in memory.
+    /// A call reads the pool if its first parameter is the hash of a transaction that is not in
+    /// memory.
     UnknownHash,
-    /// All.
+    /// Every call reads the pool.
     Always,
 }
 
 /// The limit on the size of a method's response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ResponseLimit {
-    /// The limit of the port.
+    /// The port's usual response size limit.
     Standard,
     /// The higher limit for the transactions, receipts or logs of a block, because a client cannot
-    /// ask for less than one block.
+    /// request less than one block.
     WholeBlock,
 }
 
-/// A public read that names no block, and that every node serves from its own data.
+/// Declares a public read that names no block, and that every node serves from its own data.
 pub(crate) const LOCAL_READ: Declaration = Declaration {
     access: Access::Public,
     effect: Effect::Read,
@@ -207,18 +210,19 @@ pub(crate) const LOCAL_READ: Declaration = Declaration {
     lists: &[],
 };
 
-/// A public read of the pool.
+/// Declares a public read of the pool.
 pub(crate) const POOL_READ: Declaration = Declaration { pool: PoolRead::Always, ..LOCAL_READ };
 
-/// A public read of a mined transaction, whose hash is the first parameter.
+/// Declares a public read of a mined transaction, whose hash is the first parameter.
 pub(crate) const MINED_TRANSACTION: Declaration =
     Declaration { fork: ForkRoute::Transaction, ..LOCAL_READ };
 
-/// The submission of a signed transaction.
+/// Declares the submission of a signed transaction.
 pub(crate) const SUBMISSION: Declaration =
     Declaration { effect: Effect::Submit, follower: FollowerRoute::Submission, ..LOCAL_READ };
 
-/// The submission of a transaction that the node completes, each time with the next nonce.
+/// Declares the submission of a transaction that the node fills in and signs, each time with the
+/// next nonce.
 pub(crate) const NODE_SIGNED_SUBMISSION: Declaration = Declaration {
     access: Access::TestKey,
     effect: Effect::Change,
@@ -226,17 +230,17 @@ pub(crate) const NODE_SIGNED_SUBMISSION: Declaration = Declaration {
     ..SUBMISSION
 };
 
-/// A test method or a signature, which changes nothing.
+/// Declares a test method or a signing method that changes nothing.
 pub(crate) const TEST_READ: Declaration = Declaration { access: Access::TestKey, ..LOCAL_READ };
 
-/// A test method that changes the chain or its controls.
+/// Declares a test method that changes the chain or its controls.
 pub(crate) const TEST_COMMAND: Declaration = Declaration { effect: Effect::Change, ..TEST_READ };
 
-/// A read of the Engine API.
+/// Declares an Engine API method that only reads.
 pub(crate) const ENGINE_READ: Declaration =
     Declaration { access: Access::EngineToken, ..LOCAL_READ };
 
-/// A method of the Engine API that imports, selects or builds a block.
+/// Declares an Engine API method that imports, selects or builds a block.
 pub(crate) const ENGINE_COMMAND: Declaration =
     Declaration { effect: Effect::Change, ..ENGINE_READ };
 

@@ -44,9 +44,9 @@ pub(crate) fn register(module: &mut Module) {
         Run::Scan,
         ["anvil_dumpState", "hardhat_dumpState"],
         TEST_READ,
-        |api, _: (Ignored,)| dump::dump(api),
+        |api, _: (Ignored,)| dump::dump_state(api),
     );
-    module.add_async(["anvil_loadState", "hardhat_loadState"], TEST_COMMAND, load::load);
+    module.add_async(["anvil_loadState", "hardhat_loadState"], TEST_COMMAND, load::load_state);
     tenderly::register(module);
     tokens::register(module);
     register_replay(module);
@@ -68,8 +68,8 @@ fn register_replay(module: &mut Module) {
         Run::Scan,
         "blockraft_replayUpload",
         TEST_COMMAND,
-        |api, (Quantity(offset), piece): (Quantity, Bytes)| {
-            api.development()?.upload_replay(offset as usize, &piece).map_err(RpcError::server)
+        |api, (Quantity(offset), chunk): (Quantity, Bytes)| {
+            api.development()?.upload_replay(offset as usize, &chunk).map_err(RpcError::server)
         },
     );
     module.add_async("blockraft_replayBlock", TEST_COMMAND, |api, (hash,): (B256,)| async move {
@@ -161,11 +161,11 @@ fn register_blocks(module: &mut Module) {
         |api, (blocks, interval): MineParams| async move {
             let blocks = blocks.map_or(1, u64::from);
             let interval = interval.map_or(1, u64::from);
-            // On Hardhat the first block is later than its parent, too.
-            let behind =
+            // On Hardhat the first block also has a later timestamp than its parent.
+            let lag_seconds =
                 api.store.head().timestamp.saturating_add(1).saturating_sub(api.chain_seconds()?);
-            if behind > 0 && blocks > 0 && interval > 0 {
-                api.set(Control::IncreaseTime(behind)).await?;
+            if lag_seconds > 0 && blocks > 0 && interval > 0 {
+                api.set(Control::IncreaseTime(lag_seconds)).await?;
             }
             api.mine(blocks, (interval > 0).then_some(interval)).await.map(drop)
         },
@@ -264,11 +264,12 @@ fn register_time(module: &mut Module) {
     });
     let names = ["evm_setTime", "anvil_setTime"];
     module.add_async(names, TEST_COMMAND, |api, (Quantity(time),): (Quantity,)| async move {
-        /// A later time is in milliseconds, as Ganache has it.
-        const SECONDS_MAX: u64 = 100_000_000_000;
-        let time = if time > SECONDS_MAX { time / 1000 } else { time };
+        /// The highest time that is read as seconds. A higher one is in milliseconds, as in
+        /// Ganache.
+        const UNIX_SECONDS_MAX: u64 = 100_000_000_000;
+        let time = if time > UNIX_SECONDS_MAX { time / 1000 } else { time };
         let before = api.chain_seconds()?;
-let last = api.store.head().timestamp;
+        let last = api.store.head().timestamp;
         if time < last && !api.spec().rules().allows_past_timestamps {
             let text = format!("time {time} is before that of the last block, {last}: only `blockraft anvil` goes back");
             return Err(RpcError::invalid_params(text));
@@ -280,9 +281,9 @@ let last = api.store.head().timestamp;
         Control::TimestampInterval(Some(seconds.0))
     });
     module.add_async("anvil_removeBlockTimestampInterval", TEST_COMMAND, |api, ()| async move {
-        let had_one = api.store.development().controls.timestamp_interval.is_some();
+        let had_interval = api.store.development().controls.timestamp_interval.is_some();
         api.set(Control::TimestampInterval(None)).await?;
-        Ok(had_one)
+        Ok(had_interval)
     });
     module.add(Run::Read, "anvil_getGenesisTime", TEST_READ, |api, ()| {
         Ok(Some(api.store.genesis().header.timestamp))
@@ -307,7 +308,7 @@ fn register_pool(module: &mut Module) {
 }
 
 impl Api {
-    /// Has the cluster carry out a command; this node has applied it when this returns.
+    /// Executes a development command on the cluster, and returns once this node has applied it.
     pub(super) async fn develop(&self, command: Command) -> RpcResult<Outcome> {
         // Members exchange refusals as text, so the kind follows from the command: a timestamp is
         // refused for one reason only.
@@ -335,7 +336,7 @@ impl Api {
         self.develop(Command::Edit(edits)).await.map(drop)
     }
 
-    /// Makes blocks at once. Returns their numbers.
+    /// Mines blocks immediately, and returns their numbers.
     async fn mine(&self, blocks: u64, interval: Option<u64>) -> RpcResult<std::ops::Range<u64>> {
         if blocks == 0 {
             return Ok(0..0);
@@ -354,9 +355,9 @@ impl Api {
         else {
             return self.mine(blocks, None).await.map(drop);
         };
-        let has_fixed_steps = self.store.development().controls.timestamp_interval.is_some();
-        if has_fixed_steps && self.rules.prefers_fixed_interval {
-            // The fixed steps decide, and only the clock moves.
+        let has_fixed_interval = self.store.development().controls.timestamp_interval.is_some();
+        if has_fixed_interval && self.rules.prefers_fixed_interval {
+            // The fixed timestamp interval takes precedence, so only the clock is advanced.
             self.set(Control::IncreaseTime(interval.saturating_mul(blocks))).await?;
             return self.mine(blocks, None).await.map(drop);
         }
@@ -364,8 +365,8 @@ impl Api {
         self.mine(blocks, Some(interval)).await.map(drop)
     }
 
-    /// Makes blocks by the clock. With 0 all mining stops, as on anvil: block time 0 alone would
-    /// mean instant blocks.
+    /// Sets the block time of interval mining. With 0 all mining stops, as on anvil: block time 0
+    /// alone would mean instant blocks.
     pub(super) async fn mine_by_the_clock(&self, block_time_ms: u64) -> RpcResult<()> {
         if block_time_ms == 0 {
             self.set(Control::Automine(false)).await?;
@@ -380,9 +381,9 @@ impl Api {
             return work.await;
         }
         self.set(Control::BlockTimeMs(0)).await?;
-        let done = work.await;
+        let result = work.await;
         self.set(Control::BlockTimeMs(block_time_ms)).await?;
-        done
+        result
     }
 
     async fn mine_with(
@@ -402,14 +403,15 @@ impl Api {
         }
     }
 
-    /// The chain's clock, seconds since 1970.
+    /// Returns the chain's clock, in seconds since 1970.
     fn chain_seconds(&self) -> RpcResult<u64> {
         let now_ms = self.development()?.now_ms();
         Ok((self.store.development().controls.time_ms(now_ms) / 1000).max(0) as u64)
     }
 }
 
-/// [`Api::set`] as one future type for all methods of [`Module::add_control`].
+/// Calls [`Api::set`]. As a function, it gives one future type to all methods of
+/// [`Module::add_control`].
 async fn set_control(api: Arc<Api>, control: Control) -> RpcResult<()> {
     api.set(control).await
 }
@@ -422,7 +424,8 @@ pub(super) async fn mine_at_intervals(api: Arc<Api>, params: MineParams) -> RpcR
     }
 }
 
-/// Replaces the timeout of a request for blocks with its cause, if the next block cannot be built.
+/// Replaces the timeout error of a mining request with its cause, if the next block cannot be
+/// built.
 async fn explain_standstill(api: Arc<Api>, error: RpcError) -> RpcError {
     if *error.kind() != ErrorKind::NotApplied {
         return error;
@@ -447,20 +450,20 @@ struct MineOptions {
 impl Param for MineOptions {
     fn decode(index: usize, json: &str) -> RpcResult<Self> {
         #[derive(Deserialize)]
-        struct Fields {
+        struct MineOptionsObject {
             timestamp: Option<Quantity>,
             blocks: Option<Quantity>,
         }
-        let Fields { timestamp, blocks } = if json.starts_with('{') {
+        let MineOptionsObject { timestamp, blocks } = if json.starts_with('{') {
             Param::decode(index, json)?
         } else {
-            Fields { timestamp: Param::decode(index, json)?, blocks: None }
+            MineOptionsObject { timestamp: Param::decode(index, json)?, blocks: None }
         };
         Ok(Self { timestamp: timestamp.map(u64::from), blocks: blocks.map(u64::from) })
     }
 }
 
-/// One address, or an array of them.
+/// A parameter that is one address or an array of addresses.
 struct Addresses(Vec<Address>);
 
 impl Param for Addresses {
@@ -473,7 +476,8 @@ impl Param for Addresses {
     }
 }
 
-/// The depth of a reorg, or an object with that and the transactions of the new blocks.
+/// The first parameter of `anvil_reorg`: the depth, or an object with that and the transactions of
+/// the new blocks.
 struct ReorgOptions {
     depth: u64,
     transactions: Option<ReorgPairs>,
@@ -485,17 +489,17 @@ impl Param for ReorgOptions {
             return Ok(Self { depth: Quantity::decode(index, json)?.0, transactions: None });
         }
         #[derive(Deserialize)]
-        struct Fields {
+        struct ReorgOptionsObject {
             depth: Option<Quantity>,
             #[serde(rename = "txBlockPairs", alias = "tx_block_pairs")]
             transactions: Option<ReorgPairs>,
         }
-        let Fields { depth, transactions } = Param::decode(index, json)?;
+        let ReorgOptionsObject { depth, transactions } = Param::decode(index, json)?;
         Ok(Self { depth: depth.map_or(1, u64::from), transactions })
     }
 }
 
-/// A transaction of a reorg: a request, or a signed one.
+/// A transaction for one of a reorg's new blocks: an unsigned request, or a signed raw transaction.
 #[derive(Clone)]
 enum ReorgTransaction {
     Request(Box<TransactionArgs>),
@@ -530,12 +534,12 @@ async fn reorganise(
     let head = api.store.head().hash();
     let was_instant = api.makes_instant_blocks();
     api.set(Control::Automine(false)).await?;
-    let made = async {
+    let result = async {
         api.develop(Command::Rollback { depth }).await?;
         // Ensure that the new blocks differ from the old ones, even with identical transactions.
         api.set(Control::NextPrevRandao(head)).await?;
         for block in 0..depth {
-            for (transaction, _) in pairs.iter().filter(|(_, at)| *at == block) {
+            for (transaction, _) in pairs.iter().filter(|(_, block_index)| *block_index == block) {
                 match transaction.clone() {
                     ReorgTransaction::Raw(raw) => api.submit(raw).await?,
                     ReorgTransaction::Request(request) => {
@@ -556,11 +560,11 @@ async fn reorganise(
         }
         RpcResult::Ok(())
     };
-    let made = made.await;
+    let result = result.await;
     if was_instant {
         api.set(Control::Automine(true)).await?;
     }
-    made
+    result
 }
 
 /// The time between blocks in milliseconds, decoded from anvil's seconds. A range can only be
@@ -577,13 +581,13 @@ impl Param for IntervalSeconds {
     }
 }
 
-/// The time between blocks as Hardhat reads it. viem sends seconds by the same method, which are
-/// never more than a few.
+/// The time between blocks in milliseconds, as Hardhat reads it. viem sends seconds to the same
+/// method, so small values are read as seconds.
 struct IntervalMs(u64);
 
 impl Param for IntervalMs {
     fn decode(index: usize, json: &str) -> RpcResult<Self> {
-        const SECONDS_MAX: u64 = 100;
+        const INTERVAL_SECONDS_MAX: u64 = 100;
         if json.starts_with('[') {
             // Hardhat chooses a time between the two.
             let FreeForm(range) = FreeForm::<Vec<Value>>::decode(index, json)?;
@@ -593,7 +597,7 @@ impl Param for IntervalMs {
                 .ok_or_else(|| RpcError::invalid_argument(index, "not a range of numbers"));
         }
         let Quantity(interval) = Param::decode(index, json)?;
-        Ok(Self(if interval < SECONDS_MAX { interval * 1000 } else { interval }))
+        Ok(Self(if interval < INTERVAL_SECONDS_MAX { interval * 1000 } else { interval }))
     }
 }
 

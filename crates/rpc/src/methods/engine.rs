@@ -4,16 +4,18 @@
 //! [`EngineCall`](blockraft_api::EngineCall)s. The port also serves the `eth` namespace, as the
 //! specification requires.
 //!
-//! **Terms**: a *payload* is a block as the consensus client names it; *forkchoice* is its word on
-//! which block is the head, and which are safe and final.
+//! **Terms**: a *payload* is a block as the consensus client names it; *forkchoice* is its
+//! selection of the head, safe and finalized blocks.
 
 mod blobs;
 mod bodies;
 mod errors;
+mod hardfork;
 mod methods;
 mod payload;
 mod reth;
 mod rules;
+mod task_handle;
 
 pub(crate) use methods::{register, register_methods};
 pub(crate) use payload::newest_answer;

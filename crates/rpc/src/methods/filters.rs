@@ -1,8 +1,9 @@
 //! Filters that clients poll. This file has the filters that one member owns, which are dropped
-//! when they are not polled; `cluster.rs` serves them at every member, and continues them when
+//! when they are not polled; `failover.rs` serves them at every member, and continues them when
 //! their owner fails.
 
 mod arrivals;
+mod checkpoint;
 mod cluster;
 mod deliveries;
 mod progress;
@@ -27,26 +28,28 @@ use blockraft_primitives::{
     Transaction,
     limits::{RPC_FILTER_COUNT_MAX, RPC_FILTER_IDLE_MS, RPC_RESPONSE_BYTES_MAX},
 };
+use checkpoint::Checkpoint;
 use deliveries::DeliveryRecord;
 use parking_lot::Mutex;
 use progress::Progress;
-use records::{Checkpoint, Process, Record};
+use records::{Process, Record};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
-/// Bits of an id that name the member.
+/// The number of low bits of a filter id that identify the member that created it.
 const MEMBER_BITS: usize = 16;
-/// JSON of the pending transactions of one poll. Half a response leaves room for the other calls of
-/// a batch.
+/// The maximum JSON size of the pending transactions in one poll. Half a response leaves room for
+/// the other calls of a batch.
 const POLL_BYTES_MAX: usize = RPC_RESPONSE_BYTES_MAX as usize / 2;
 
 /// Methods that a member forwards to the one that has the filter.
 pub(crate) const FORWARDED_METHODS: [&str; 3] =
     ["eth_getFilterChanges", "eth_getFilterLogs", "eth_uninstallFilter"];
 
-/// A method about one filter, in the order of [`FORWARDED_METHODS`].
+/// An RPC method that operates on an installed filter. The variants are in the order of
+/// [`FORWARDED_METHODS`].
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 enum FilterMethod {
     Changes,
@@ -66,22 +69,22 @@ impl FilterMethod {
 }
 
 pub(crate) fn register(module: &mut Module) {
-    type Filters = Arc<ClusterFilters>;
+    type SharedFilters = Arc<ClusterFilters>;
     let new_filter = read_of(BlockParam::Range(0), ForkRoute::Range(RangeRoute::NewFilter));
     module.add_async_with(
         "eth_newFilter",
         new_filter,
-        |_, filters: Filters, (filter,): (LogFilter,)| async move {
+        |_, filters: SharedFilters, (filter,): (LogFilter,)| async move {
             filters.install(Kind::Logs(Arc::new(filter.checked()?))).await
         },
     );
-    module.add_async_with("eth_newBlockFilter", LOCAL_READ, |_, filters: Filters, ()| {
+    module.add_async_with("eth_newBlockFilter", LOCAL_READ, |_, filters: SharedFilters, ()| {
         filters.install(Kind::Blocks)
     });
     module.add_async_with(
         "eth_newPendingTransactionFilter",
         LOCAL_READ,
-        |_, filters: Filters, (full,): (Option<bool>,)| {
+        |_, filters: SharedFilters, (full,): (Option<bool>,)| {
             filters.install(Kind::Pending { position: 0, full: full.unwrap_or(false) })
         },
     );
@@ -98,7 +101,7 @@ pub(crate) fn register(module: &mut Module) {
         module.add_async_with(
             method.name(),
             declaration,
-            move |_, filters: Filters, (id,): (U128,)| filters.call(id, method),
+            move |_, filters: SharedFilters, (id,): (U128,)| filters.call(id, method),
         );
     }
 }
@@ -108,7 +111,8 @@ fn own_bits(api: &Api) -> u64 {
     api.cluster.borrow().node_id & u64::from(u16::MAX)
 }
 
-/// The filters of this member. Locks are taken in this order: `installed`, a filter, `arrivals`.
+/// The filters of this member. Locks are taken in this order: `installed`, a filter,
+/// `pending_queue`.
 #[derive(Debug, Default)]
 struct Filters {
     /// The installed filters by id. As in geth, an id is a quantity.
@@ -118,7 +122,7 @@ struct Filters {
 
 #[derive(Debug)]
 struct Slot {
-    /// Locked for the whole of a poll.
+    /// The filter, which stays locked for the whole of a poll.
     filter: Arc<Mutex<InstalledFilter>>,
     /// The process that relayed the last response to the client, if that response had events.
     last_gateway: Option<Process>,
@@ -151,7 +155,7 @@ struct InstalledFilter {
     kind: Kind,
     progress: Progress,
     used_at: Instant,
-    /// The number of [`Position`]s that were taken.
+    /// The number of [`Position`]s that were taken of this filter.
     sequence: u64,
 }
 
@@ -209,15 +213,15 @@ impl Filters {
         cancel: &CancelToken,
     ) -> RpcResult<()> {
         let Record { id, criteria, checkpoint, delivered, .. } = record;
-        let wanted = criteria.as_deref();
+        let log_filter = criteria.as_deref();
         let progress = if let (Some(delivered), Some(request)) = (delivered, request)
             && delivered.deliveries.are_tracked_by(request)
             && let Some(progress) =
-                Progress::resume_after(api, delivered, unwind_count, wanted, cancel)?
+                Progress::resume_after(api, delivered, unwind_count, log_filter, cancel)?
         {
             progress
         } else {
-            Progress::resume(api, checkpoint, unwind_count, wanted, cancel)?
+            Progress::resume(api, checkpoint, unwind_count, log_filter, cancel)?
         };
         self.insert(api, id, criteria.map_or(Kind::Blocks, Kind::Logs), progress);
         Ok(())
@@ -274,8 +278,8 @@ impl Filters {
         let filter = self.filter(id)?;
         let mut filter = cancel.lock(&filter)?;
         filter.used_at = Instant::now();
-        let Kind::Logs(wanted) = &filter.kind else { return Err(not_found()) };
-        Ok((raw_json(&api.logs(wanted, cancel)?)?, filter.position(api)))
+        let Kind::Logs(log_filter) = &filter.kind else { return Err(not_found()) };
+        Ok((raw_json(&api.logs(log_filter, cancel)?)?, filter.position(api)))
     }
 
     /// Returns the changes since a filter's last poll. See [`Progress::begin_poll`] for the events
@@ -286,18 +290,18 @@ impl Filters {
         id: U128,
         gateway: Process,
         request: Option<RequestId>,
-        repeats: bool,
+        may_be_lost: bool,
         cancel: &CancelToken,
     ) -> RpcResult<(Box<RawValue>, Position)> {
         let filter = self.filter(id)?;
         let mut filter = cancel.lock(&filter)?;
         filter.used_at = Instant::now();
         let InstalledFilter { kind, progress, .. } = &mut *filter;
-        if !progress.begin_poll(api, request, repeats)? {
+        if !progress.begin_poll(api, request, may_be_lost)? {
             return Ok((raw_json(&[(); 0])?, filter.position(api)));
         }
         let response = match kind {
-            Kind::Logs(wanted) => raw_json(&progress.logs(api, wanted, cancel)?)?,
+            Kind::Logs(log_filter) => raw_json(&progress.logs(api, log_filter, cancel)?)?,
             Kind::Blocks => raw_json(&progress.blocks(api)?)?,
             Kind::Pending { position, full } => {
                 let unread = self.arrivals.lock().unread(position);
@@ -321,9 +325,10 @@ fn has_events(response: &RawValue) -> bool {
     response.get() != "[]"
 }
 
-/// The first transactions or their hashes, as many as fit into a poll and at least one.
+/// Encodes the first transactions or their hashes: as many as fit into a poll's response, and at
+/// least one.
 fn pending_that_fit(unread: &[Transaction], full: bool) -> RpcResult<Vec<Box<RawValue>>> {
-    let mut answer = Vec::new();
+    let mut encoded = Vec::new();
     let mut bytes = 0;
     for tx in unread {
         let json = if full {
@@ -332,19 +337,19 @@ fn pending_that_fit(unread: &[Transaction], full: bool) -> RpcResult<Vec<Box<Raw
             raw_json(tx.tx_hash())?
         };
         bytes += json.get().len() + 1;
-        if bytes > POLL_BYTES_MAX && !answer.is_empty() {
+        if bytes > POLL_BYTES_MAX && !encoded.is_empty() {
             break;
         }
-        answer.push(json);
+        encoded.push(json);
     }
-    Ok(answer)
+    Ok(encoded)
 }
 
 impl Kind {
     /// Returns the block whose logs the first poll begins with, if the rules allow an earlier one.
     fn first_block(&self, api: &Api) -> Option<u64> {
-        let Self::Logs(wanted) = self else { return None };
-        let from = wanted.blocks().get_from_block()?.as_number()?;
+        let Self::Logs(log_filter) = self else { return None };
+        let from = log_filter.blocks().get_from_block()?.as_number()?;
         api.rules.first_poll_has_past_logs.then(|| from.max(api.store.genesis().header.number))
     }
 }

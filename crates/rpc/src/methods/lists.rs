@@ -8,7 +8,7 @@ use blockraft_primitives::limits::{RPC_PARAM_BYTES_PER_VALUE_MIN, RPC_PARAM_VALU
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use std::fmt;
 
-/// The reason for refusing a text that is too dense.
+/// The error message for JSON that has too many values for its size.
 pub(crate) const TOO_MANY_ITEMS: &str = "too many items";
 
 /// A limit on the items of the lists at one place in a method's parameters.
@@ -16,7 +16,7 @@ pub(crate) const TOO_MANY_ITEMS: &str = "too many items";
 pub struct ListLimit {
     /// The name of the items, for the reference.
     pub items: &'static str,
-    /// The most items.
+    /// The maximum number of items.
     pub count_max: usize,
     /// The path from the array of parameters to the lists.
     pub(crate) path: &'static [Step],
@@ -39,9 +39,9 @@ pub(crate) enum Step {
 /// The lists whose items count towards one limit.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Scope {
-    /// Each list by itself.
+    /// The limit applies to each list separately.
     EachList,
-    /// All lists at the path together.
+    /// The limit applies to the total of all lists at the path.
     AllLists,
 }
 
@@ -70,10 +70,10 @@ struct ItemCounter {
 }
 
 impl ItemCounter {
-    fn combine(self, count: usize, of_child: usize) -> usize {
+    fn combine(self, count: usize, child_count: usize) -> usize {
         match self.scope {
-            Scope::EachList => count.max(of_child),
-            Scope::AllLists => count + of_child,
+            Scope::EachList => count.max(child_count),
+            Scope::AllLists => count + child_count,
         }
     }
 }
@@ -87,7 +87,7 @@ impl<'de> DeserializeSeed<'de> for ItemCounter {
 }
 
 /// Implements the visitor's methods for values that contain no list.
-macro_rules! no_items {
+macro_rules! visit_scalars {
     ($($method:ident($($type:ty)?)),+) => {$(
         fn $method<E>(self $(, _: $type)?) -> Result<usize, E> {
             Ok(0)
@@ -102,8 +102,8 @@ impl<'de> Visitor<'de> for ItemCounter {
         f.write_str("any value")
     }
 
-    no_items!(visit_unit(), visit_bool(bool), visit_str(&str));
-    no_items!(visit_u64(u64), visit_i64(i64), visit_f64(f64));
+    visit_scalars!(visit_unit(), visit_bool(bool), visit_str(&str));
+    visit_scalars!(visit_u64(u64), visit_i64(i64), visit_f64(f64));
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<usize, A::Error> {
         let mut count = 0;
@@ -114,13 +114,13 @@ impl<'de> Visitor<'de> for ItemCounter {
             return Ok(count);
         };
         for index in 0.. {
-            let of_child = if matches!(step, Step::Index(wanted) if *wanted != index) {
+            let child_count = if matches!(step, Step::Index(wanted) if *wanted != index) {
                 elements.next_element::<IgnoredAny>()?.map(|_| 0)
             } else {
                 elements.next_element_seed(Self { path, ..self })?
             };
-            let Some(of_child) = of_child else { break };
-            count = self.combine(count, of_child);
+            let Some(child_count) = child_count else { break };
+            count = self.combine(count, child_count);
         }
         Ok(count)
     }
@@ -128,22 +128,22 @@ impl<'de> Visitor<'de> for ItemCounter {
     fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<usize, A::Error> {
         let mut count = 0;
         while let Some(key) = fields.next_key::<String>()? {
-            let of_child = match self.path {
+            let child_count = match self.path {
                 [Step::Each, path @ ..] => fields.next_value_seed(Self { path, ..self })?,
                 [Step::Field(name), path @ ..] if *name == key => {
                     fields.next_value_seed(Self { path, ..self })?
                 }
                 _ => fields.next_value::<IgnoredAny>().map(|_| 0)?,
             };
-            count = self.combine(count, of_child);
+            count = self.combine(count, child_count);
         }
         Ok(count)
     }
 }
 
-/// The number of values that each part of a JSON text counts as, by the memory that it takes in one
-/// kind of decoding. A text may have [`RPC_PARAM_VALUE_COUNT_BASE`] values, and one more for every
-/// [`RPC_PARAM_BYTES_PER_VALUE_MIN`] bytes.
+/// The weights of JSON items, arrays and objects, which estimate the memory of one kind of
+/// decoding. Each weight is a number of values. A text may have [`RPC_PARAM_VALUE_COUNT_BASE`]
+/// values, and one more for every [`RPC_PARAM_BYTES_PER_VALUE_MIN`] bytes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Weights {
     item: usize,
@@ -152,11 +152,11 @@ pub(crate) struct Weights {
 }
 
 impl Weights {
-    /// For a type that serde buffers at most once, as `flatten` and `untagged` do.
+    /// The weights for a type that serde buffers at most once, as `flatten` and `untagged` do.
     pub(crate) const TYPED: Self = Self { item: 1, array: 2, object: 3 };
-    /// For a single [`serde_json::Value`]. Its smallest object takes 640 bytes.
+    /// The weights for a single [`serde_json::Value`]. Its smallest object takes 640 bytes.
     pub(crate) const SINGLE_VALUE: Self = Self { item: 2, array: 4, object: 14 };
-    /// For a [`serde_json::Value`] of which a few copies exist at once.
+    /// The weights for a [`serde_json::Value`] of which a few copies exist at once.
     pub(crate) const FREE_FORM: Self = Self { item: 6, array: 8, object: 40 };
 
     /// Returns whether decoding `json` would take memory out of proportion to its size.
@@ -197,7 +197,8 @@ impl Weights {
 }
 
 /// Fails if decoding `count` transactions from the RLP of the parameter at `index` would take
-/// memory out of proportion to its `bytes`. The shortest encoding has a tenth of a transfer's size.
+/// memory out of proportion to its `bytes`. The shortest encoding has a tenth of the size of a
+/// value transfer.
 pub(crate) fn check_transaction_count(index: usize, count: usize, bytes: usize) -> RpcResult<()> {
     const TRANSACTION_WEIGHT: usize = 18;
     const HEX_DIGITS_PER_BYTE: usize = 2;

@@ -38,36 +38,37 @@ use std::{
 /// Where a synchronous method runs. Its result is encoded on the same thread.
 #[derive(Clone, Copy)]
 pub(crate) enum Run {
-    /// On the connection's task. For results that are in memory.
+    /// Runs on the connection's task. For results that are in memory.
     Inline,
-    /// On the connection's task if a thread is spare, otherwise on a worker for short reads. For
-    /// reads of a few values.
+    /// Runs on the connection's task if a thread is spare, otherwise on a worker for short reads.
+    /// For reads of a few values.
     ShortRead,
-    /// As [`Self::ShortRead`] if the predicate holds, otherwise as [`Self::Read`]. The predicate
-    /// must not read a block's body.
+    /// Runs like [`Self::ShortRead`] if the predicate holds, otherwise like [`Self::Read`]. The
+    /// predicate must not read a block's body.
     ShortReadIf(fn(&Api, &Params<'_>) -> bool),
-    /// As [`Self::ShortRead`] if the predicate holds, otherwise on a worker of its own kind. For
+    /// Runs like [`Self::ShortRead`] if the predicate holds, otherwise on a dedicated worker. For
     /// reads of one transaction or receipt.
     Excerpt(fn(&Api, &Params<'_>) -> bool),
-    /// As [`Self::ShortRead`] if the predicate holds, otherwise on a worker of its own kind. For
-    /// reads of a whole block or the mempool.
+    /// Runs like [`Self::ShortRead`] if the predicate holds, otherwise on a worker for bulk reads.
+    /// For reads of a whole block or the mempool.
     Bulk(fn(&Api, &Params<'_>) -> bool),
-    /// On a read worker. The method runs again if the head was replaced meanwhile.
+    /// Runs on a read worker. The method runs again if the head was replaced meanwhile.
     Read,
-    /// On a read worker, once. For reads of many blocks, which check their [`CancelToken`].
+    /// Runs once on a read worker. For reads of many blocks, which check their [`CancelToken`].
     Scan,
-    /// As [`Self::Scan`]. While the read workers are busy, a call for which the predicate holds
-    /// runs on a worker for small searches. The predicate runs there too, so its cost must be
+    /// Runs like [`Self::Scan`]. While the read workers are busy, a call for which the predicate
+    /// holds runs on a worker for small searches. The predicate runs there too, so its cost must be
     /// bounded.
     Search(fn(&Api, &Params<'_>, &CancelToken) -> bool),
-    /// On a call worker, within the time limit of `eth_call`. For the EVM and the trie.
+    /// Runs on a call worker, within the time limit of `eth_call`. For the EVM and the trie.
     Call,
-    /// As [`Self::Call`], for methods that obey `timeout`. Fewer of them are started at once.
+    /// Runs like [`Self::Call`], for methods that obey `timeout`. Fewer of them are started at
+    /// once.
     Trace,
 }
 
 impl Run {
-    /// A bulk read that is never short.
+    /// A bulk read that always runs on a worker.
     pub(crate) const BULK: Self = Self::Bulk(|_, _| false);
 }
 
@@ -88,7 +89,8 @@ impl<const N: usize> Names for [&'static str; N] {
     }
 }
 
-/// The declaration of a method that is added.
+/// Whether an added method has its own declaration, or inherits that of the method that it
+/// replaces.
 #[derive(Clone, Copy)]
 pub(crate) enum Declared {
     New(Declaration),
@@ -119,7 +121,7 @@ impl Services {
 /// Creates the callback of a method for one node.
 type Binder = dyn Fn(&Services) -> MethodCallback + Send + Sync;
 
-/// A row of the [`MethodTable`].
+/// A registered method: its declaration, and the factory of its callback.
 #[derive(Clone)]
 pub(crate) struct Registration {
     pub(crate) declaration: Declaration,
@@ -180,23 +182,25 @@ impl Module {
     /// Adds a synchronous method.
     pub(crate) fn add<P: FromParams, T: Serialize>(
         &mut self,
-        run: Run,
+        run_mode: Run,
         names: impl Names,
         declared: impl Into<Declared>,
         method: impl Fn(&Api, P) -> RpcResult<T> + Send + Sync + 'static,
     ) {
-        self.add_typed(run, names, declared, move |bound, params, _| method(&bound.api, params));
+        self.add_typed(run_mode, names, declared, move |bound, params, _| {
+            method(&bound.api, params)
+        });
     }
 
     /// Adds a synchronous method that uses a service.
     pub(crate) fn add_with<S: Send + Sync + 'static, P: FromParams, T: Serialize>(
         &mut self,
-        run: Run,
+        run_mode: Run,
         names: impl Names,
         declared: impl Into<Declared>,
         method: impl Fn(&S, &Api, P) -> RpcResult<T> + Send + Sync + 'static,
     ) {
-        self.add_typed(run, names, declared, move |bound, params, _| {
+        self.add_typed(run_mode, names, declared, move |bound, params, _| {
             method(bound.services.get(), &bound.api, params)
         });
     }
@@ -204,17 +208,17 @@ impl Module {
     /// Adds a synchronous method that may run long, and checks its [`CancelToken`].
     pub(crate) fn add_cancellable<P: FromParams, T: Serialize>(
         &mut self,
-        run: Run,
+        run_mode: Run,
         names: impl Names,
         declared: impl Into<Declared>,
         method: impl Fn(&Api, P, &CancelToken) -> RpcResult<T> + Send + Sync + 'static,
     ) {
-        self.add_typed(run, names, declared, move |bound, params, cancel| {
+        self.add_typed(run_mode, names, declared, move |bound, params, cancel| {
             method(&bound.api, params, cancel)
         });
     }
 
-    /// Adds a method that waits. It runs on the connection's task, so it must not block.
+    /// Adds an asynchronous method. It runs on the connection's task, so it must not block.
     pub(crate) fn add_async<P: FromParams, T: Serialize, F>(
         &mut self,
         names: impl Names,
@@ -226,7 +230,7 @@ impl Module {
         self.add_typed_async(names, declared, move |_, api, params| method(api, params));
     }
 
-    /// Adds a method that waits and uses a service.
+    /// Adds an asynchronous method that uses a service.
     pub(crate) fn add_async_with<S, P: FromParams, T: Serialize, F>(
         &mut self,
         names: impl Names,
@@ -281,7 +285,7 @@ impl Module {
 
     fn add_typed<P: FromParams, T: Serialize>(
         &mut self,
-        run: Run,
+        run_mode: Run,
         names: impl Names,
         declared: impl Into<Declared>,
         method: impl Fn(&Method, P, &CancelToken) -> RpcResult<T> + Send + Sync + 'static,
@@ -292,13 +296,13 @@ impl Module {
                 Err(error) => Err(error),
             })
         });
-        let is_long = !matches!(run, Run::Inline | Run::ShortRead);
+        let is_long = !matches!(run_mode, Run::Inline | Run::ShortRead);
         self.insert(
             names.names(),
             declared.into(),
             type_name::<P>(),
             is_long,
-            binder(run, handler),
+            binder(run_mode, handler),
         );
     }
 
@@ -340,12 +344,16 @@ impl Module {
     }
 }
 
-fn binder(run: Run, handler: Arc<Handler>) -> Arc<Binder> {
+fn binder(run_mode: Run, handler: Arc<Handler>) -> Arc<Binder> {
     Arc::new(move |services| {
         let api = services.api().clone();
-        let method =
-            Arc::new(Method { api, services: services.clone(), run, handler: handler.clone() });
-        match run {
+        let method = Arc::new(Method {
+            api,
+            services: services.clone(),
+            run: run_mode,
+            handler: handler.clone(),
+        });
+        match run_mode {
             Run::Inline => MethodCallback::Sync(Arc::new(move |id, params, bytes_max, _| {
                 method.handle(&params, &CancelToken::NEVER, &Responder::new(id, bytes_max))
             })),
@@ -391,17 +399,17 @@ impl Method {
         params: Params<'static>,
         responder: Responder<'static>,
     ) -> MethodResponse {
-        let Self { api, run, .. } = &*self;
+        let Self { api, run: run_mode, .. } = &*self;
         if let Some(base) = api.fork() {
             let id = responder.id.clone();
-            let run = |trial| {
+            let attempt = |trial| {
                 let responder = Responder::new(id.clone(), responder.bytes_max);
                 self.clone().call_on_worker(params.clone(), responder, Some(trial), false)
             };
-            let response = Box::pin(fork::repeat((&base, Trial::new(&base)), run)).await;
+            let response = Box::pin(fork::repeat(&base, Trial::new(&base), attempt)).await;
             return response.unwrap_or_else(|error| error.into_response(id));
         }
-        let is_short = match run {
+        let is_short = match run_mode {
             Run::Inline | Run::ShortRead => true,
             Run::ShortReadIf(is_short) | Run::Excerpt(is_short) | Run::Bulk(is_short) => {
                 is_short(api, &params)
@@ -486,7 +494,8 @@ impl<'a> Responder<'a> {
         Self { id, bytes_max }
     }
 
-    /// Encoding stops as soon as the response exceeds its limit.
+    /// Encodes a result as a response. Encoding stops as soon as the response exceeds its size
+    /// limit.
     pub(crate) fn respond<T: Serialize>(&self, result: RpcResult<T>) -> MethodResponse {
         match result {
             Ok(value) => {
@@ -512,7 +521,7 @@ impl<'a> Responder<'a> {
     }
 }
 
-/// Encodes a value whose size its method has limited.
+/// Encodes a value as JSON without a size limit. The caller must have bounded its size.
 pub(crate) fn raw_json(value: &impl Serialize) -> RpcResult<Box<RawValue>> {
     to_raw_value(value).map_err(RpcError::internal)
 }

@@ -8,7 +8,7 @@ use alloy_primitives::{Bytes, U64, keccak256};
 use serde_json::value::RawValue;
 use std::collections::BTreeMap;
 
-/// The description of every method, served as it is.
+/// The OpenRPC document that describes every method. It is served unchanged.
 pub(crate) const OPENRPC: &str = include_str!("../../../../rpc-spec/openrpc.json");
 
 /// The namespaces that `rpc_modules` lists, if they are served.

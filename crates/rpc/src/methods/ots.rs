@@ -44,12 +44,13 @@ use serde_json::{Value, json};
 use std::{collections::BTreeSet, ops::Range, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
-/// The version of the interface that the explorer asks for first.
+/// The version of the Otterscan API, which the explorer requests first.
 const API_LEVEL: u64 = 8;
 /// The time after which a search returns a short page; the rest of a call's time is for the block
 /// that is running.
 const SEARCH_TIME: Duration = Duration::from_millis(RPC_EVM_TIMEOUT_MS / 2);
-/// Blocks in which a contract's creation is looked for: its address may have been paid before.
+/// The maximum number of blocks that are searched for a contract's creation. Its address may have
+/// received ether in earlier ones.
 const CREATION_BLOCK_COUNT_MAX: usize = 64;
 
 pub(crate) fn register(module: &mut Module) {
@@ -118,7 +119,7 @@ pub(crate) fn register(module: &mut Module) {
     module.add_cancellable(Run::Call, "ots_getContractCreator", LOCAL_READ, contract_creator);
 }
 
-/// A block as the explorer names it: a decimal number, or a tag.
+/// A block parameter as Otterscan sends it: a decimal number, or a tag.
 struct NumberOrTag(BlockId);
 
 impl Param for NumberOrTag {
@@ -160,7 +161,8 @@ fn has_code(api: &Api, (address, block): (Address, NumberOrId)) -> RpcResult<boo
     Ok(api.view(Some(block.0))?.account(address)?.is_some_and(|account| account.has_code()))
 }
 
-/// Ether that moved below the top call, and contracts created and destroyed there.
+/// Returns a transaction's value transfers, contract creations and self-destructs below its
+/// top-level call.
 fn internal_operations(
     api: &Api,
     (hash,): (B256,),
@@ -300,7 +302,7 @@ struct BlockTransactionsPage {
     receipts: Vec<Value>,
 }
 
-/// A page of a block's transactions; page 0 has the last ones.
+/// Returns a page of a block's transactions; page 0 has the last ones.
 fn block_transactions(
     api: &Api,
     (NumberOrTag(id), Quantity(page), Quantity(size)): (NumberOrTag, Quantity, Quantity),
@@ -317,7 +319,8 @@ fn block_transactions(
     // The block page reads no logs.
     let without_logs = |index| {
         let mut receipt = receipt(api, &block, index, 0)?;
-        (receipt["logs"], receipt["logsBloom"]) = (Value::Null, Value::Null);
+        receipt["logs"] = Value::Null;
+        receipt["logsBloom"] = Value::Null;
         Ok(receipt)
     };
     let receipts = (start..end).map(without_logs).collect::<RpcResult<_>>()?;
@@ -333,7 +336,7 @@ fn receipt(api: &Api, block: &SealedBlock, index: usize, first_log: usize) -> Rp
     Ok(value)
 }
 
-/// Transactions that involve an account, the latest first.
+/// A page of the transactions that involve an account, newest first.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct FoundTransactions {
@@ -355,8 +358,8 @@ fn search_before(
     let next = api.store.head_number() + 1;
     let first_page = below == 0 || below >= next;
     let end = if first_page { next } else { below };
-    let (found, all) = search(api, address, (1..end, Order::Descending), size, cancel)?;
-    page(api, found, (first_page, all))
+    let (found, is_exhausted) = search(api, address, 1..end, Order::Descending, size, cancel)?;
+    page(api, found, first_page, is_exhausted)
 }
 
 /// Returns a page of an account's transactions after a block; 0 starts at the genesis.
@@ -366,10 +369,10 @@ fn search_after(
     cancel: &CancelToken,
 ) -> RpcResult<FoundTransactions> {
     let size = page_size(size);
-    let (mut found, all) =
-        search(api, address, (above.saturating_add(1)..u64::MAX, Order::Ascending), size, cancel)?;
+    let (mut found, is_exhausted) =
+        search(api, address, above.saturating_add(1)..u64::MAX, Order::Ascending, size, cancel)?;
     found.reverse();
-    page(api, found, (all, above == 0))
+    page(api, found, is_exhausted, above == 0)
 }
 
 fn page_size(Quantity(size): Quantity) -> usize {
@@ -378,21 +381,22 @@ fn page_size(Quantity(size): Quantity) -> usize {
 
 type BlockMatches = (Arc<SealedBlock>, BTreeSet<usize>);
 
-/// Looks through the blocks that the index has for the account until the page is complete; whole
-/// blocks, so it may have a few transactions more. Also returns whether all blocks were looked
-/// through.
+/// Searches the blocks that the index lists for an account until the page is complete. Blocks are
+/// not split, so the page may have a few more transactions. Also returns whether all blocks were
+/// searched.
 fn search(
     api: &Api,
     address: Address,
-    (blocks, order): (Range<u64>, Order),
-    enough: usize,
+    blocks: Range<u64>,
+    order: Order,
+    wanted_count: usize,
     cancel: &CancelToken,
 ) -> RpcResult<(Vec<BlockMatches>, bool)> {
     let mut found = Vec::new();
     let mut count = 0;
-    let started = Instant::now();
+    let started_at = Instant::now();
     for number in api.store.blocks_with_account(address, blocks, order)? {
-        if is_page_complete(count, enough, started.elapsed()) {
+        if is_page_complete(count, wanted_count, started_at.elapsed()) {
             return Ok((found, false));
         }
         if cancel.is_set() {
@@ -408,15 +412,15 @@ fn search(
     Ok((found, true))
 }
 
-/// Returns the places of a block's transactions that involve an account. The block runs again only
-/// where code may have reached the account, and only while its state is kept.
+/// Returns the indices of a block's transactions that involve an account. The block is re-executed
+/// only if code may have reached the account, and only while its state is retained.
 fn involving(
     api: &Api,
     block: &SealedBlock,
     address: Address,
     cancel: &CancelToken,
 ) -> RpcResult<BTreeSet<usize>> {
-    let mut all = 0..block.transactions.len();
+    let mut all_indices = 0..block.transactions.len();
     let is_named = |index: &usize| {
         let tx = &block.transactions[*index];
         tx.signer() == address
@@ -424,9 +428,9 @@ fn involving(
             || creates(tx, address)
             || block.receipts[*index].logs.iter().any(|log| log.address == address)
     };
-    let mut indices: BTreeSet<usize> = all.clone().filter(is_named).collect();
+    let mut indices: BTreeSet<usize> = all_indices.clone().filter(is_named).collect();
     let needs_calls = block.number() > api.store.oldest_state()
-        && all.any(|index| !block.is_plain_transfer(index) && !indices.contains(&index))
+        && all_indices.any(|index| !block.is_plain_transfer(index) && !indices.contains(&index))
         && !is_explained_by(api, block, address, &indices)?;
     if needs_calls {
         let calls = calls_of_block(api, block, cancel)?.into_iter();
@@ -436,8 +440,8 @@ fn involving(
     Ok(indices)
 }
 
-/// Whether the account has no code, and the transactions at `indices` explain the change of its
-/// balance in the block.
+/// Returns whether the account has no code, and the transactions at `indices` explain the change of
+/// its balance in the block.
 fn is_explained_by(
     api: &Api,
     block: &SealedBlock,
@@ -473,14 +477,15 @@ fn fee(block: &SealedBlock, index: usize) -> U256 {
 
 /// Returns whether a search may stop with `count` transactions. The explorer continues from the
 /// last transaction of a page, so it accepts a short page but not an empty one.
-fn is_page_complete(count: usize, enough: usize, elapsed: Duration) -> bool {
-    count >= enough || (count > 0 && elapsed >= SEARCH_TIME)
+fn is_page_complete(count: usize, wanted_count: usize, elapsed: Duration) -> bool {
+    count >= wanted_count || (count > 0 && elapsed >= SEARCH_TIME)
 }
 
 fn page(
     api: &Api,
     found: Vec<BlockMatches>,
-    (first_page, last_page): (bool, bool),
+    first_page: bool,
+    last_page: bool,
 ) -> RpcResult<FoundTransactions> {
     let mut txs = Vec::new();
     let mut receipts = Vec::new();
@@ -499,8 +504,8 @@ fn page(
     Ok(FoundTransactions { txs, receipts, first_page, last_page })
 }
 
-/// The transaction that gave an account its code; `None` without code, and of a contract of the
-/// genesis file.
+/// Returns the transaction that gave an account its code; `None` for an account without code, and
+/// for a genesis contract.
 fn contract_creator(
     api: &Api,
     (address,): (Address,),

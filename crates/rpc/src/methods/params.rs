@@ -23,7 +23,7 @@ use serde::{
 use serde_json::value::{RawValue, to_raw_value};
 use std::{collections::BTreeMap, fmt, marker::PhantomData, sync::Arc};
 
-/// The longest tuple of parameters.
+/// The maximum number of parameters of any method.
 const COUNT_MAX: usize = 6;
 
 /// Decodes the parameters of a call by geth's rules.
@@ -31,7 +31,7 @@ pub(crate) fn parse<P: FromParams>(params: &Params<'_>) -> RpcResult<P> {
     P::from_params(params, true)
 }
 
-/// Decodes the parameters of a call by the rules of a server.
+/// Decodes the parameters of a call by this server's rules, which may not require the `0x` prefix.
 pub(crate) fn parse_for<P: FromParams>(api: &Api, params: &Params<'_>) -> RpcResult<P> {
     P::from_params(params, api.rules.requires_hex_prefix)
 }
@@ -71,10 +71,10 @@ pub(crate) fn without_repeated_keys(json: Box<RawValue>) -> Box<RawValue> {
 
 /// The parameters of a method: a tuple of [`Param`]s.
 pub(crate) trait FromParams: Sized {
-    fn from_params(params: &Params<'_>, requires_prefix: bool) -> RpcResult<Self>;
+    fn from_params(params: &Params<'_>, requires_hex_prefix: bool) -> RpcResult<Self>;
 }
 
-/// One parameter.
+/// A type that can be decoded from one positional JSON-RPC parameter.
 pub(crate) trait Param: Sized {
     /// Whether strings that look like bytes without `0x` are accepted under all rules.
     const IS_FREE_TEXT: bool = false;
@@ -83,11 +83,12 @@ pub(crate) trait Param: Sized {
     fn decode(index: usize, json: &str) -> RpcResult<Self>;
 }
 
-/// A parameter whose strings may look like bytes without `0x`. Storage slots are such, as in geth.
+/// A parameter whose strings may look like bytes without `0x`. As in geth, storage slots are an
+/// example.
 pub(crate) struct FreeText<T>(pub(crate) T);
 
-/// A parameter that is decoded into a [`serde_json::Value`], or through one. It may have fewer
-/// items than others.
+/// A parameter that is decoded into a [`serde_json::Value`], or through one. Its limit on items is
+/// lower than that of other parameters.
 pub(crate) struct FreeForm<T>(pub(crate) T);
 
 /// An optional parameter that has no effect.
@@ -182,8 +183,12 @@ impl<'de> Visitor<'de> for EachElement<'_> {
 }
 
 impl<P> FromParams for Deferred<P> {
-    fn from_params(params: &Params<'_>, requires_prefix: bool) -> RpcResult<Self> {
-        Ok(Self { params: params.clone().into_owned(), requires_prefix, decoded: PhantomData })
+    fn from_params(params: &Params<'_>, requires_hex_prefix: bool) -> RpcResult<Self> {
+        Ok(Self {
+            params: params.clone().into_owned(),
+            requires_prefix: requires_hex_prefix,
+            decoded: PhantomData,
+        })
     }
 }
 
@@ -199,25 +204,25 @@ impl FromParams for () {
     }
 }
 
-fn decode_param<T: Param>(index: usize, json: &str, requires_prefix: bool) -> RpcResult<T> {
-    if requires_prefix && !T::IS_FREE_TEXT && lacks_prefix(json) {
+fn decode_param<T: Param>(index: usize, json: &str, requires_hex_prefix: bool) -> RpcResult<T> {
+    if requires_hex_prefix && !T::IS_FREE_TEXT && lacks_prefix(json) {
         return Err(RpcError::invalid_argument(index, "hex string without 0x prefix"));
     }
     T::decode(index, json)
 }
 
-macro_rules! tuples {
+macro_rules! impl_from_params_for_tuples {
     ($($count:literal: $($index:literal $type:ident),+;)+) => {$(
         impl<$($type: Param),+> FromParams for ($($type,)+) {
-            fn from_params(params: &Params<'_>, requires_prefix: bool) -> RpcResult<Self> {
+            fn from_params(params: &Params<'_>, requires_hex_prefix: bool) -> RpcResult<Self> {
                 let values = split(params, $count)?;
-                Ok(($(decode_param::<$type>($index, values[$index], requires_prefix)?,)+))
+                Ok(($(decode_param::<$type>($index, values[$index], requires_hex_prefix)?,)+))
             }
         }
     )+};
 }
 
-tuples! {
+impl_from_params_for_tuples! {
     1: 0 A;
     2: 0 A, 1 B;
     3: 0 A, 1 B, 2 C;
@@ -283,15 +288,15 @@ impl<'a> Visitor<'a> for Field<'_> {
     }
 }
 
-/// A signed transaction as it is sent (EIP-2718), with its sender.
+/// Decodes a signed transaction (EIP-2718), and recovers its sender.
 pub(crate) fn decode_transaction(raw: &Bytes) -> RpcResult<Transaction> {
     let tx = TxEnvelope::decode_2718_exact(raw).map_err(RpcError::invalid_params)?;
     let sender = tx.recover_signer().map_err(RpcError::invalid_params)?;
     Ok(Arc::new(Recovered::new_unchecked(tx, sender)))
 }
 
-/// Whether an address, a hash or other bytes of an argument have no `0x` in front. A tracer's
-/// settings are free text.
+/// Returns whether an argument contains an address, a hash or other bytes without the `0x` prefix.
+/// A tracer's settings are free text.
 fn lacks_prefix(json: &str) -> bool {
     // Only an argument that would be refused is parsed twice.
     if !has_bare_bytes(json) || Weights::TYPED.is_too_dense(json) {
@@ -307,15 +312,15 @@ fn has_bare_bytes(json: &str) -> bool {
     json.split('"').any(is_bare_bytes)
 }
 
-/// Whether a string is bytes in hex without `0x`. Decimal numbers need none.
+/// Returns whether a string is bytes in hex without `0x`. Decimal numbers need none.
 pub(crate) fn is_bare_bytes(text: &str) -> bool {
     let is_number = !matches!(text.len(), 40 | 64) && text.bytes().all(|c| c.is_ascii_digit());
     let is_hex = text.len() >= 8 && text.bytes().all(|c| c.is_ascii_hexdigit());
     is_hex && text.len().is_multiple_of(2) && !is_number
 }
 
-/// Drops the position from serde_json's text: it refers to a fragment that the client never sent
-/// alone.
+/// Converts a serde_json error into geth's error for a parameter. It drops the line and column,
+/// which refer to a fragment of the client's request.
 fn decode_error(index: usize, json: &str, error: &serde_json::Error) -> RpcError {
     if json == "null" {
         return RpcError::missing_argument(index);

@@ -21,9 +21,10 @@ const ADMIN_READ: Declaration = Declaration { access: Access::AdminKey, ..LOCAL_
 /// The declaration of a method that changes the allowlist.
 const ADMIN_COMMAND: Declaration = Declaration { effect: Effect::Change, ..ADMIN_READ };
 
-/// An array of addresses. Its items are checked here, to report Besu's errors.
+/// The parameters of an allowlist change: an array of addresses. Its items are checked here, to
+/// report Besu's errors.
 type Accounts = (FreeText<Option<Vec<Box<RawValue>>>>,);
-/// Makes the change of a method from its accounts.
+/// Builds a method's allowlist change from its accounts.
 type Edit = fn(Vec<Address>) -> AllowlistChange;
 
 pub(crate) fn register(module: &mut Module, backend: &Arc<dyn AllowlistBackend>) {
@@ -44,8 +45,8 @@ pub(super) fn register_methods(module: &mut Module) {
     }
 }
 
-/// Returns the senders, with every change that any member has confirmed. Without a leader, it
-/// returns this member's list.
+/// Returns the sender allowlist, with every change that any member has confirmed. Without a leader,
+/// it returns this member's list.
 async fn get_accounts(api: Arc<Api>, (): ()) -> RpcResult<Allowlist> {
     if let Err(error) = api.backend.read_barrier().await {
         tracing::debug!(%error, "serving an allowlist that may be stale");

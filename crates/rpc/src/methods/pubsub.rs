@@ -1,5 +1,5 @@
-//! `eth_subscribe` over WebSocket. One task for each subscription; a client that does not keep up
-//! is cut off rather than buffered for.
+//! `eth_subscribe` over WebSocket. Each subscription has a task. If a client does not keep up, its
+//! subscription is ended instead of being buffered.
 
 mod resumable;
 
@@ -32,7 +32,7 @@ use serde::Serialize;
 use std::{convert::Infallible, sync::Arc};
 use tokio::sync::{mpsc, watch};
 
-/// More than the JSON of a header, or of a log or transaction without its data.
+/// An upper bound on the JSON size of a header, or of a log or transaction without its data.
 const PLAIN_BYTES: usize = 2048;
 /// The reason that a client gets for [`EndReason::TooSlow`].
 const TOO_SLOW: &str = "subscriber is too slow";
@@ -104,8 +104,8 @@ fn follow(api: Arc<Api>, subscriber: Subscriber, kind: Kind) -> BoxFuture<'stati
         Kind::NewHeads => Source::Heads(api.head_relay.subscribe(|_| true), None),
         Kind::Logs(filter) => {
             let logs = LogSubscription::new(*filter);
-            let wanted = logs.clone();
-            let events = api.head_relay.subscribe(move |event| wanted.may_match(event));
+            let subscription = logs.clone();
+            let events = api.head_relay.subscribe(move |event| subscription.may_match(event));
             Source::Heads(events, Some(logs))
         }
         Kind::NewPendingTransactions { full } => {
@@ -114,7 +114,7 @@ fn follow(api: Arc<Api>, subscriber: Subscriber, kind: Kind) -> BoxFuture<'stati
         Kind::Syncing => Source::Cluster(api.status_relay.subscribe()),
     };
     async move {
-        let ended = match source {
+        let result = match source {
             Source::Heads(heads, logs) => {
                 follow_heads(&api, &subscriber, heads, logs.as_deref()).await
             }
@@ -123,8 +123,8 @@ fn follow(api: Arc<Api>, subscriber: Subscriber, kind: Kind) -> BoxFuture<'stati
             }
             Source::Cluster(cluster) => follow_sync(&api, &subscriber, cluster).await,
         };
-        let Err(end) = ended;
-        let reason = match end {
+        let Err(end_reason) = result;
+        let reason = match end_reason {
             EndReason::Gone => return,
             EndReason::TooSlow => TOO_SLOW,
             EndReason::Missed => {
@@ -161,8 +161,8 @@ impl LogSubscription {
     }
 }
 
-/// Notifies of every block, also of those that came with a snapshot: its header, or its logs that
-/// match.
+/// Sends the header or the matching logs of every new block, including those that came with a state
+/// transfer.
 async fn follow_heads(
     api: &Arc<Api>,
     subscriber: &Subscriber,
@@ -187,7 +187,8 @@ async fn follow_heads(
     }
 }
 
-/// Logs are made one at a time: a block has more of them than may wait for a client.
+/// Sends the notifications for one head change. Logs are encoded one at a time, because a block may
+/// have more than a client's queue holds.
 async fn notify_head(
     api: &Api,
     subscriber: &Subscriber,
@@ -214,7 +215,7 @@ async fn notify_head(
             }
             Ok(())
         }
-        // The last one first.
+        // Removed logs are sent newest first.
         (Some(LogSubscription { filter, .. }), HeadChange::Removed(blocks)) => {
             for block in blocks.iter().rev() {
                 let removed: Vec<Log> = filter.matching_logs(block).collect();
@@ -232,10 +233,10 @@ fn new_head_json(api: &Api, block: &SealedBlock) -> String {
     if !api.rules.new_heads_are_blocks {
         return text(&convert::header(&block.header));
     }
-    let mut whole = convert::block(block, false);
-    let is_merged = whole.header.difficulty.is_zero();
-    whole.header.total_difficulty = is_merged.then_some(U256::ZERO);
-    text(&whole)
+    let mut rpc_block = convert::block(block, false);
+    let is_merged = rpc_block.header.difficulty.is_zero();
+    rpc_block.header.total_difficulty = is_merged.then_some(U256::ZERO);
+    text(&rpc_block)
 }
 
 async fn notify_log(subscriber: &Subscriber, log: &Log) -> Result<(), EndReason> {
@@ -250,8 +251,8 @@ async fn follow_arrivals(
     loop {
         for tx in next(subscriber, &mut arrivals).await?.iter() {
             if full {
-                let show = || text(&convert::pending_transaction(tx));
-                subscriber.notify(PLAIN_BYTES + 3 * tx.encode_2718_len(), show).await?;
+                let encode = || text(&convert::pending_transaction(tx));
+                subscriber.notify(PLAIN_BYTES + 3 * tx.encode_2718_len(), encode).await?;
             } else {
                 subscriber.notify(PLAIN_BYTES, || text(tx.tx_hash())).await?;
             }
@@ -259,7 +260,7 @@ async fn follow_arrivals(
     }
 }
 
-/// Notifies when the node begins to lack blocks, and when it has them again.
+/// Notifies the subscriber when the node starts syncing, and when it has caught up.
 async fn follow_sync(
     api: &Api,
     subscriber: &Subscriber,
@@ -271,11 +272,11 @@ async fn follow_sync(
         let progress = SyncProgress::of(api);
         if progress.is_some() != was_syncing {
             was_syncing = progress.is_some();
-            let told = || match progress {
+            let encode = || match progress {
                 Some(status) => text(&SyncNotification { syncing: true, status }),
                 None => text(&false),
             };
-            subscriber.notify(PLAIN_BYTES, told).await?;
+            subscriber.notify(PLAIN_BYTES, encode).await?;
         }
         tokio::select! {
             () = subscriber.wait_for_close() => return Err(EndReason::Gone),
@@ -291,7 +292,7 @@ struct SyncNotification {
     status: SyncProgress,
 }
 
-/// The next message, unless the client has left or not kept up.
+/// Returns the next message. Fails if the client has disconnected or has not kept up.
 async fn next<T: Send>(
     subscriber: &Subscriber,
     messages: &mut mpsc::Receiver<T>,

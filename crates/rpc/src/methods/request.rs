@@ -14,7 +14,8 @@ use blockraft_primitives::limits::BLOBS_PER_TX_MAX;
 use blockraft_txpool::load_trusted_setup;
 use serde::Deserialize;
 
-/// A decoded request. alloy's own decoder drops blobs that come without commitments and proofs.
+/// A decoded transaction request. It is a separate type because alloy's own decoder drops blobs
+/// that come without commitments and proofs.
 ///
 /// Such blobs are kept in a sidecar without commitments, which [`Self::resolve`] or
 /// [`Self::resolve_with_sidecar`] completes.
@@ -109,7 +110,8 @@ pub(crate) fn check_compatible_fields(
     Err(RpcError::server(conflict))
 }
 
-/// The JSON of a request. It has no flattened part, so unknown keys are skipped without a copy.
+/// The JSON form of a transaction request. It has no flattened part, so unknown keys are skipped
+/// without a copy.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", expecting = "struct TransactionRequest")]
 struct Fields {

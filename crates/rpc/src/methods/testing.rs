@@ -30,7 +30,7 @@ pub(crate) fn register(module: &mut Module) {
 
 fn build(
     api: &Api,
-    (parent, wanted, given, extra_data): (
+    (parent, payload_attributes, raw_transactions, extra_data): (
         B256,
         PayloadAttributes,
         Option<Vec<Bytes>>,
@@ -40,14 +40,14 @@ fn build(
 ) -> RpcResult<Box<RawValue>> {
     let parent = api.state(parent.into())?;
     let attributes = BlockAttributes {
-        timestamp: wanted.timestamp,
-        fee_recipient: wanted.suggested_fee_recipient,
-        gas_limit: wanted.target_gas_limit.unwrap_or_else(|| api.block_gas_limit()),
-        prev_randao: wanted.prev_randao,
+        timestamp: payload_attributes.timestamp,
+        fee_recipient: payload_attributes.suggested_fee_recipient,
+        gas_limit: payload_attributes.target_gas_limit.unwrap_or_else(|| api.block_gas_limit()),
+        prev_randao: payload_attributes.prev_randao,
         extra_data: extra_data.unwrap_or_default(),
-        parent_beacon_block_root: wanted.parent_beacon_block_root,
-        withdrawals: wanted.withdrawals.unwrap_or_default(),
-        slot_number: wanted.slot_number,
+        parent_beacon_block_root: payload_attributes.parent_beacon_block_root,
+        withdrawals: payload_attributes.withdrawals.unwrap_or_default(),
+        slot_number: payload_attributes.slot_number,
         gasless: api.is_gasless(),
         base_fee: None,
         exact_gas_limit: false,
@@ -55,7 +55,7 @@ fn build(
     };
     let spec = api.spec();
     let withdrawals = &attributes.withdrawals;
-    let candidates = match &given {
+    let candidates = match &raw_transactions {
         Some(raw) => {
             check_transaction_count(2, raw.len(), raw.iter().map(|tx| tx.len()).sum())?;
             raw.iter().map(decode_transaction).collect::<RpcResult<_>>()?
@@ -64,7 +64,7 @@ fn build(
     };
     let mut built = build_block(&spec, &parent.view, &parent.header, &attributes, &candidates)
         .map_err(RpcError::server)?;
-    if given.is_some() && built.included.len() < candidates.len() {
+    if raw_transactions.is_some() && built.included.len() < candidates.len() {
         // Executing them as a fixed block names the transaction and the rule that it breaks.
         let header = next_header(&spec, &parent.header, &attributes);
         execute_block(&spec, &parent.view, &header, &candidates, &[], withdrawals)
@@ -87,7 +87,7 @@ fn build(
     newest_answer(&payload, &spec).map_err(RpcError::internal)
 }
 
-/// The pool's transactions for the next block, without blob transactions.
+/// Returns the pool's executable transactions, without blob transactions.
 fn pool_candidates(api: &Api) -> Vec<Transaction> {
     let content = api.pool.read().content();
     let executable = content.into_values().flat_map(|sender| sender.executable);

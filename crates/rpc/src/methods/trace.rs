@@ -71,20 +71,20 @@ where
 {
     let mut simulation = state_before_block(api, &block.header, cancel)?;
     for tx in &block.transactions {
-        let (tracer, ran) = watch(&mut simulation, &env_of(tx), tracer(), None)?;
-        after_each(tracer, &ran.result);
-        simulation.state.commit(ran.state);
+        let (tracer, executed) = watch(&mut simulation, &env_of(tx), tracer(), None)?;
+        after_each(tracer, &executed.result);
+        simulation.state.commit(executed.state);
     }
     Ok(())
 }
 
-/// The remaining size of all traces of one response.
+/// The steps and bytes that the traces of one response may still record.
 struct TraceBudget {
-    /// Steps for `vmTrace`, which keeps every step.
+    /// Remaining steps for `vmTrace`, which records every step.
     steps: u64,
-    /// Bytes of struct logs.
+    /// Remaining bytes of struct log JSON.
     text: usize,
-    /// Bytes of copied memory and input.
+    /// Remaining bytes of memory and input that tracers may copy.
     bytes: usize,
 }
 
@@ -126,9 +126,9 @@ where
     I: for<'s> Inspector<EthEvmContext<&'s mut CallState>>,
 {
     let limit = StepLimit { left: steps.as_deref().copied().unwrap_or(u64::MAX) };
-    let mut watching = (EventCompleter::new(tracer), (limit, simulation.stopper()));
-    let ran = simulation.run_with::<DynInspector<'_>>(tx.clone(), &mut watching);
-    let (tracer, (limit, _)) = watching;
+    let mut inspectors = (EventCompleter::new(tracer), (limit, simulation.stopper()));
+    let executed = simulation.run_with::<DynInspector<'_>>(tx.clone(), &mut inspectors);
+    let (tracer, (limit, _)) = inspectors;
     if limit.left == 0 {
         let text = format!(
             "more than {RPC_TRACE_STEP_COUNT_MAX} steps: choose a tracer that does not keep them all"
@@ -138,11 +138,11 @@ where
     if let Some(steps) = steps {
         *steps = limit.left;
     }
-    let ran = ran?.map_err(|invalid| {
+    let executed = executed?.map_err(|invalid| {
         RpcError::server(format!("tracing failed: {}", simulation.invalid_text(&invalid, tx)))
             .with_kind(&invalid)
     })?;
-    Ok((tracer.finish(simulation, tx)?, ran))
+    Ok((tracer.finish(simulation, tx)?, executed))
 }
 
 /// An inspector that halts execution once more steps would be recorded than fit into a response.

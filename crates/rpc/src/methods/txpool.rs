@@ -26,11 +26,11 @@ pub(crate) fn register(module: &mut Module) {
     module.add(Run::BULK, "txpool_inspect", POOL_READ, |api, ()| {
         let content = api.pool.read().content();
         let held = api.fork().map(|base| base.held()).unwrap_or_default();
-        let show = move |tx: &Transaction| match held.get(&tx.signer()) {
+        let format_tx = move |tx: &Transaction| match held.get(&tx.signer()) {
             Some(reason) => format!("{}; waits: {reason}", summary(tx)),
             None => summary(tx),
         };
-        Ok(WholePool { content, show })
+        Ok(WholePool { content, show: format_tx })
     });
     module.add(Run::Read, "txpool_contentFrom", POOL_READ, |api, (sender,): (Address,)| {
         Ok(SenderTransactions(api.pool.read().content_from(sender)))
@@ -44,7 +44,7 @@ struct TxPoolContent<T> {
     queued: T,
 }
 
-/// One half of the pool.
+/// Selects either the executable or the queued transactions of a sender.
 type SubpoolSelector = fn(&SenderContent) -> &[Transaction];
 
 /// Serializes a subpool's transactions by checksummed address and nonce, as geth does. Each is
@@ -56,7 +56,7 @@ struct SenderMap<'a, F> {
     show: F,
 }
 
-/// Transactions of one sender by nonce.
+/// Serializes the transactions of one sender by nonce.
 struct NonceMap<'a, F> {
     transactions: &'a [Transaction],
     show: F,
@@ -79,7 +79,7 @@ impl<T: Serialize, F: Fn(&Transaction) -> T> Serialize for NonceMap<'_, F> {
     }
 }
 
-/// The whole pool, shown in one form.
+/// Serializes the whole pool, converting each transaction with one function.
 struct WholePool<F> {
     content: BTreeMap<Address, SenderContent>,
     show: F,
@@ -93,7 +93,7 @@ impl<T: Serialize, F: Fn(&Transaction) -> T> Serialize for WholePool<F> {
     }
 }
 
-/// The transactions of one sender.
+/// Serializes the pending and queued transactions of one sender.
 struct SenderTransactions(SenderContent);
 
 impl Serialize for SenderTransactions {
@@ -115,7 +115,7 @@ fn queued(content: &SenderContent) -> &[Transaction] {
     &content.queued
 }
 
-/// geth's one-line form.
+/// Formats a transaction as geth's `txpool_inspect` does.
 fn summary(tx: &Transaction) -> String {
     let to = tx.to().map_or_else(|| "contract creation".to_owned(), |to| to.to_checksum(None));
     format!("{to}: {} wei + {} gas × {} wei", tx.value(), tx.gas_limit(), tx.max_fee_per_gas())
@@ -134,11 +134,12 @@ mod tests {
         let txs = vec![Transaction::new(Recovered::new_unchecked(tx.into(), Address::ZERO)); 50];
         let content = SenderContent { executable: txs.clone(), queued: txs };
         let converted = Cell::new(0);
-        let show = |_: &Transaction| {
+        let format_tx = |_: &Transaction| {
             converted.set(converted.get() + 1);
             "0".repeat(1_000)
         };
-        let pool = WholePool { content: BTreeMap::from([(Address::ZERO, content)]), show };
+        let pool =
+            WholePool { content: BTreeMap::from([(Address::ZERO, content)]), show: format_tx };
         serde_json::to_writer(&mut [0_u8; 2_500][..], &pool).unwrap_err();
         assert_eq!(converted.get(), 3);
     }

@@ -1,5 +1,5 @@
-//! Accounts whose keys the node has: those of a development chain, for tools that leave signing to
-//! the node, as Hardhat does.
+//! Methods that sign with the keys of a development chain's accounts, for tools that leave signing
+//! to the node, as Hardhat does.
 
 use crate::{
     context::{api::Api, retry::stamp::current_advice, workers::CancelToken},
@@ -95,7 +95,7 @@ pub(crate) fn register(module: &mut Module) {
     );
 }
 
-/// The data of EIP-712, as an object or as a string with its JSON.
+/// EIP-712 typed data, given as an object or as a string with its JSON.
 struct TypedDataParam(TypedData);
 
 impl Param for TypedDataParam {
@@ -109,20 +109,22 @@ impl Param for TypedDataParam {
 }
 
 impl Api {
-    /// Signs a transaction and sends it. One that is `unsigned` needs no key.
+    /// Signs a transaction and sends it. With `unsigned`, it gets a placeholder signature and needs
+    /// no key.
     pub(crate) async fn send(
         self: &Arc<Self>,
         request: TransactionArgs,
         unsigned: bool,
     ) -> RpcResult<B256> {
-        let sending = self.wallet.sending.lock().await;
+        let send_guard = self.wallet.sending.lock().await;
         let tx = sign_transaction(self, request, unsigned).await?;
         if self.rules.rejects_known_transactions {
             refuse_known(self, tx.tx_hash())?;
         }
         let submitted = self.admit_all(vec![tx.encoded_2718().into()]).await;
-        // The next one takes its nonce from this member's pool, which has this one now.
-        drop(sending);
+        // The next transaction takes its nonce from this member's pool, which now contains this
+        // one.
+        drop(send_guard);
         match self.wait_for_inclusion(submitted).await.pop() {
             // The usual advice is to send the transaction again, but a second call would sign
             // another one.
@@ -131,12 +133,12 @@ impl Api {
                 let text = format!("outcome unknown: the leader did not answer in time; {advice}");
                 Err(RpcError::new(UNAVAILABLE, text).with_data(&json!({ "hash": hash })))
             }
-            verdict => Ok(verdict.unwrap_or(Err(SubmitError::ShuttingDown))?),
+            result => Ok(result.unwrap_or(Err(SubmitError::ShuttingDown))?),
         }
     }
 }
 
-/// Rejects a transaction that was already sent. A cluster would return its hash, but replay tests
+/// Refuses a transaction that was already sent. A cluster would return its hash, but replay tests
 /// expect an error.
 pub(super) fn refuse_known(api: &Api, hash: &B256) -> RpcResult<()> {
     if api.pool.read().by_hash(hash).is_some() {
@@ -159,26 +161,30 @@ pub(super) async fn sign_transaction(
     request: TransactionArgs,
     unsigned: bool,
 ) -> RpcResult<TxEnvelope> {
-    let signing = api.clone();
+    let worker_api = api.clone();
     api.workers
         .call(move |cancel| {
             let mut request = request.resolve_with_sidecar()?;
-            if signing.has_test_methods() {
-                request.from = request.from.or_else(|| signing.wallet.addresses().first().copied());
+            if worker_api.has_test_methods() {
+                request.from =
+                    request.from.or_else(|| worker_api.wallet.addresses().first().copied());
             }
             let from = request.from.unwrap_or_default();
             // Only an unsigned transaction may come without its blobs.
             let lacks_blobs = request.blob_versioned_hashes.is_some() && request.sidecar.is_none();
-            let signer = if unsigned || lacks_blobs && signing.impersonates(&from) {
+            let signer = if unsigned || lacks_blobs && worker_api.impersonates(&from) {
                 None
             } else {
-                match signing.wallet.signer(from) {
-                    Err(_) if signing.impersonates(&from) => None,
+                match worker_api.wallet.signer(from) {
+                    Err(_) if worker_api.impersonates(&from) => None,
                     signer => Some(signer?),
                 }
             };
-            let request =
-                signing.rules.complete_request.unwrap_or(complete)(&signing, request, cancel)?;
+            let request = worker_api.rules.complete_request.unwrap_or(complete)(
+                &worker_api,
+                request,
+                cancel,
+            )?;
             let tx = request.build_consensus_tx().map_err(|error| RpcError::server(error.error))?;
             let signature = match signer {
                 Some(signer) => {

@@ -9,7 +9,7 @@ use alloy_primitives::{B256, Bytes};
 use http::{HeaderMap, StatusCode, Uri, header::ACCEPT};
 use serde_json::json;
 
-/// The start of all paths.
+/// The common prefix of all Beacon API paths.
 pub(crate) const PREFIX: &str = "/eth/v1/beacon/";
 const JSON: &str = "application/json";
 const SSZ: &str = "application/octet-stream";
@@ -71,12 +71,16 @@ fn blobs_of_block(
     for tx in &block.transactions {
         let hashes = tx.blob_versioned_hashes().unwrap_or_default();
         if hashes.iter().any(is_wanted) {
-            let kept = blobs.of_transaction(tx.tx_hash()).ok_or_else(|| {
+            let retained = blobs.of_transaction(tx.tx_hash()).ok_or_else(|| {
                 let text = format!("The blobs of transaction {} are not kept", tx.tx_hash());
                 BeaconError(StatusCode::NOT_FOUND, text)
             })?;
             found.extend(
-                hashes.iter().zip(kept).filter(|(hash, _)| is_wanted(hash)).map(|(_, blob)| blob),
+                hashes
+                    .iter()
+                    .zip(retained)
+                    .filter(|(hash, _)| is_wanted(hash))
+                    .map(|(_, blob)| blob),
             );
         }
     }
@@ -92,7 +96,7 @@ fn block_id(text: &str) -> Result<BlockId, BeaconError> {
     id.ok_or_else(|| BeaconError(StatusCode::BAD_REQUEST, format!("Invalid block ID: {text}")))
 }
 
-/// Reads `versioned_hashes`, which clients repeat or separate by commas.
+/// Parses the `versioned_hashes` query parameter, which clients repeat or separate by commas.
 fn versioned_hashes(uri: &Uri) -> Result<Vec<B256>, BeaconError> {
     let query = uri.query().unwrap_or_default().replace("%2C", ",").replace("%2c", ",");
     let lists = query.split('&').filter_map(|pair| pair.strip_prefix("versioned_hashes="));
@@ -107,8 +111,8 @@ fn versioned_hashes(uri: &Uri) -> Result<Vec<B256>, BeaconError> {
 fn prefers_ssz(headers: &HeaderMap) -> bool {
     let accept = headers.get(ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let quality = |media_type: &str| {
-        let listed = accept.split(',').find(|item| item.trim().starts_with(media_type));
-        listed.map_or(0.0, |item| {
+        let entry = accept.split(',').find(|item| item.trim().starts_with(media_type));
+        entry.map_or(0.0, |item| {
             item.split_once("q=").and_then(|(_, q)| q.trim().parse::<f32>().ok()).unwrap_or(1.0)
         })
     };

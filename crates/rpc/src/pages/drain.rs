@@ -10,21 +10,22 @@ use tokio::time::Instant;
 
 /// Minimum drain time when `/readyz` is being probed. It covers two probes of most load balancers.
 const NOTICED_MIN: Duration = Duration::from_secs(1);
-/// Longest one.
+/// Maximum drain time when `/readyz` is being probed.
 const NOTICED_MAX: Duration = Duration::from_secs(10);
 /// Probes further apart than this are not treated as periodic.
 const INTERVAL_MAX: Duration = Duration::from_secs(30);
-/// How late a probe may be.
+/// How late a periodic probe may arrive before it counts as overdue.
 const PROBE_SLACK: Duration = Duration::from_millis(300);
 
-/// How long a stopping node reports that on `/readyz` before it shuts down.
+/// How long a stopping node keeps serving requests, with `/readyz` returning 503, before it shuts
+/// down.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Drain {
-    /// Two probe intervals, between 1 and 10 s, if `/readyz` is probed regularly. Otherwise no
-    /// delay.
+    /// Drains for two probe intervals, between 1 and 10 s, if `/readyz` is probed regularly.
+    /// Otherwise no delay.
     #[default]
     Noticed,
-    /// A fixed duration.
+    /// Drains for a fixed duration.
     For(Duration),
 }
 
@@ -44,14 +45,18 @@ struct Probe {
 }
 
 impl Probes {
-    /// Notes a probe.
-    pub(crate) fn record_probe(&self, at: Instant) {
+    /// Records a probe of `/readyz`, and updates the estimated probe interval.
+    pub(crate) fn record_probe(&self, received_at: Instant) {
         let mut last = self.last.lock();
-        let interval = last.map_or(INTERVAL_MAX, |before| {
-            let since = at.duration_since(before.at);
-            if before.interval < INTERVAL_MAX { since.max(before.interval * 3 / 4) } else { since }
+        let interval = last.map_or(INTERVAL_MAX, |previous| {
+            let since = received_at.duration_since(previous.at);
+            if previous.interval < INTERVAL_MAX {
+                since.max(previous.interval * 3 / 4)
+            } else {
+                since
+            }
         });
-        *last = Some(Probe { at, interval });
+        *last = Some(Probe { at: received_at, interval });
     }
 
     /// Makes `/readyz` return 503, and returns how long the node should keep serving.
@@ -69,13 +74,14 @@ impl Probes {
 }
 
 impl Probe {
-    /// Two probes, if the next one is not overdue.
+    /// Returns the drain time that covers two more probes; zero if probes are overdue or not
+    /// periodic.
     fn notice_time(self, now: Instant) -> Duration {
-        let two = self.interval * 2 + PROBE_SLACK;
-        if now.duration_since(self.at) > two || self.interval >= INTERVAL_MAX {
+        let two_intervals = self.interval * 2 + PROBE_SLACK;
+        if now.duration_since(self.at) > two_intervals || self.interval >= INTERVAL_MAX {
             return Duration::ZERO;
         }
-        two.clamp(NOTICED_MIN, NOTICED_MAX)
+        two_intervals.clamp(NOTICED_MIN, NOTICED_MAX)
     }
 }
 
@@ -83,13 +89,13 @@ impl Probe {
 mod tests {
     use super::*;
 
-    /// The time to drain at `now_ms`, after probes at these times.
-    fn drained(asked_ms: &[u64], now_ms: u64) -> u128 {
+    /// Returns the drain time in milliseconds at `now_ms`, after probes at these times.
+    fn drained(probe_times_ms: &[u64], now_ms: u64) -> u128 {
         let start = Instant::now();
         let probes = Probes::default();
-        let at = |ms| start + Duration::from_millis(ms);
-        asked_ms.iter().for_each(|ms| probes.record_probe(at(*ms)));
-        let time = probes.begin_drain(Drain::Noticed, at(now_ms));
+        let received_at = |ms| start + Duration::from_millis(ms);
+        probe_times_ms.iter().for_each(|ms| probes.record_probe(received_at(*ms)));
+        let time = probes.begin_drain(Drain::Noticed, received_at(now_ms));
         assert!(probes.is_stopping());
         time.as_millis()
     }
@@ -109,8 +115,8 @@ mod tests {
             (&[0, 10, 500, 510, 1_000, 1_010], 1_200, 1_035),
             (&[0, 10_000, 20_000], 29_000, 10_000),
         ];
-        for (asked_ms, now_ms, expected) in rows {
-            assert_eq!(drained(asked_ms, now_ms), expected, "{asked_ms:?} at {now_ms}");
+        for (probe_times_ms, now_ms, expected) in rows {
+            assert_eq!(drained(probe_times_ms, now_ms), expected, "{probe_times_ms:?} at {now_ms}");
         }
     }
 

@@ -1,4 +1,4 @@
-//! HTTP responses.
+//! HTTP response bodies, and helpers to build and compress responses.
 
 use crate::context::connections::{LONG_BYTES, MemoryReservation};
 use flate2::{Compression, write::GzEncoder};
@@ -17,8 +17,8 @@ use std::{
 
 pub(crate) type HttpResponse = http::Response<ResponseBody>;
 
-/// A text, or a stream of events. A long text is handed out in pieces, and keeps its memory
-/// reservation until the client has read it.
+/// An HTTP response body: a buffer, or a stream of server-sent events. A large buffer is sent in
+/// chunks, and keeps its memory reservation until the client has read it.
 #[derive(Default)]
 pub(crate) struct ResponseBody {
     rest: Bytes,
@@ -31,8 +31,8 @@ impl ResponseBody {
         Self { rest: text.into(), ..Self::default() }
     }
 
-    pub(crate) fn long(text: Bytes, held: MemoryReservation) -> Self {
-        Self { rest: text, held: Some(held), events: None }
+    pub(crate) fn long(text: Bytes, reservation: MemoryReservation) -> Self {
+        Self { rest: text, held: Some(reservation), events: None }
     }
 
     pub(crate) fn events(events: impl Stream<Item = Bytes> + Send + 'static) -> Self {
@@ -54,8 +54,8 @@ impl Body for ResponseBody {
         if self.rest.is_empty() {
             return Poll::Ready(None);
         }
-        let piece = if self.held.is_some() { LONG_BYTES } else { usize::MAX };
-        let length = self.rest.len().min(piece);
+        let chunk_len = if self.held.is_some() { LONG_BYTES } else { usize::MAX };
+        let length = self.rest.len().min(chunk_len);
         Poll::Ready(Some(Ok(Frame::data(self.rest.split_to(length)))))
     }
 
@@ -100,7 +100,7 @@ pub(crate) fn accepts_gzip(headers: &HeaderMap) -> bool {
     })
 }
 
-/// Compresses bytes.
+/// Compresses bytes with gzip.
 pub(crate) fn gzip(bytes: &[u8], level: Compression) -> Bytes {
     let mut encoder = GzEncoder::new(Vec::new(), level);
     let written = encoder.write_all(bytes).and_then(|()| encoder.finish());

@@ -1,5 +1,4 @@
-//! The live page of the cluster: its files, which are part of the program, and the events that it
-//! follows.
+//! The cluster's web UI: its files, which are embedded in the program, and its event stream.
 //!
 //! The page has no privileges: it calls the same RPC methods as any client.
 
@@ -26,14 +25,14 @@ use std::{
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
-/// Time between two events.
+/// Interval between the cluster reports that the web UI receives.
 const EVENT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The content security policy: the page may run its own files and call nodes.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
     connect-src 'self' http: https:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-/// A file of the page.
+/// An embedded file of the web UI.
 struct File {
     path: &'static str,
     content_type: &'static str,
@@ -41,7 +40,7 @@ struct File {
     packed: OnceLock<CompressedFile>,
 }
 
-/// The compressed form and the tag of a file, computed at its first request.
+/// The gzipped content and the ETag of a file, computed at its first request.
 struct CompressedFile {
     gzip: Bytes,
     etag: HeaderValue,
@@ -85,17 +84,17 @@ impl File {
     fn answer<B>(&self, request: &http::Request<B>) -> HttpResponse {
         let CompressedFile { gzip, etag } = self.compressed_file();
         let header = |name: HeaderName| request.headers().get(name).and_then(|v| v.to_str().ok());
-        let takes_gzip = accepts_gzip(request.headers());
-        let is_known =
+        let is_gzip_accepted = accepts_gzip(request.headers());
+        let is_cached =
             header(IF_NONE_MATCH).is_some_and(|known| known.as_bytes() == etag.as_bytes());
-        let (status, body) = match (is_known, takes_gzip) {
+        let (status, body) = match (is_cached, is_gzip_accepted) {
             (true, _) => (StatusCode::NOT_MODIFIED, Bytes::new()),
             (false, true) => (StatusCode::OK, gzip.clone()),
             (false, false) => (StatusCode::OK, Bytes::from_static(self.content)),
         };
         let mut response = page(status, self.content_type, body);
         let headers = response.headers_mut();
-        if takes_gzip && !is_known {
+        if is_gzip_accepted && !is_cached {
             headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
         }
         headers.insert(ETAG, etag.clone());
@@ -107,7 +106,7 @@ impl File {
     }
 }
 
-/// The page's side of the server.
+/// Serves the files and the event stream of the web UI.
 pub(crate) struct Ui {
     api: Arc<Api>,
     /// One permit for each stream of events.
@@ -119,7 +118,8 @@ impl Ui {
         Self { api, seats: Arc::new(Semaphore::new(UI_WATCHER_COUNT_MAX)) }
     }
 
-    /// Serves the page's paths. Events end when `closing` is cancelled.
+    /// Responds to a request for one of the web UI's paths; `None` for any other request. Events
+    /// end when `closing` is cancelled.
     pub(crate) fn answer<B>(
         &self,
         request: &http::Request<B>,
@@ -134,26 +134,26 @@ impl Ui {
         }
     }
 
-    /// Reports on the cluster as server-sent events. The first has all blocks that are remembered,
-    /// the others the new ones.
+    /// Reports on the cluster as server-sent events. The first event has all retained recent
+    /// blocks, and later events only the new ones.
     fn events(&self, closing: CancellationToken) -> HttpResponse {
-        let Ok(seat) = self.seats.clone().try_acquire_owned() else {
+        let Ok(permit) = self.seats.clone().try_acquire_owned() else {
             let text = "too many watch this node\n";
             let mut full = page(StatusCode::SERVICE_UNAVAILABLE, "text/plain", text);
             full.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("5"));
             return full;
         };
-        let watcher = Watcher { api: self.api.clone(), closing, last_block: None, _seat: seat };
+        let watcher = Watcher { api: self.api.clone(), closing, last_block: None, _seat: permit };
         let events = stream::unfold(watcher, Watcher::next);
         let mut response = page(StatusCode::OK, "text/event-stream", "");
         response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
-        // nginx would collect them otherwise.
+        // nginx would otherwise buffer the events.
         response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
         response.map(|_| ResponseBody::events(events))
     }
 }
 
-/// A browser that follows the events.
+/// The state of one browser's stream of server-sent events.
 struct Watcher {
     api: Arc<Api>,
     closing: CancellationToken,
@@ -163,17 +163,17 @@ struct Watcher {
 }
 
 impl Watcher {
-    /// The next event, and the watcher for the one after it.
+    /// Waits for the next event, and returns it with the stream's next state.
     async fn next(mut self) -> Option<(Bytes, Self)> {
-        let pause = self.last_block.map_or(Duration::ZERO, |_| EVENT_INTERVAL);
+        let delay = self.last_block.map_or(Duration::ZERO, |_| EVENT_INTERVAL);
         let next = async {
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(delay).await;
             self.api.backend.cluster_report().await
         };
         let report = self.closing.run_until_cancelled(next).await?;
         let known = self.last_block.unwrap_or_default();
-        let news = serde_json::to_string(&report.with_blocks_after(known));
-        let event = format!("data: {}\n\n", news.expect("reports have string keys"));
+        let report_json = serde_json::to_string(&report.with_blocks_after(known));
+        let event = format!("data: {}\n\n", report_json.expect("reports have string keys"));
         self.last_block = Some(report.blocks.last().map_or(known, |block| block.sequence));
         Some((event.into(), self))
     }
@@ -194,13 +194,15 @@ mod tests {
                 assert!(FILES.iter().any(|f| f.path == format!("/ui/{name}")), "{name}");
             }
             // Text of users must never become markup.
-            for way in ["innerHTML", "outerHTML", "insertAdjacentHTML", "document.write", "eval("] {
-                assert!(!text.contains(way), "{}: {way}", file.path);
+            for pattern in
+                ["innerHTML", "outerHTML", "insertAdjacentHTML", "document.write", "eval("]
+            {
+                assert!(!text.contains(pattern), "{}: {pattern}", file.path);
             }
         }
     }
 
-    /// A signature without the names of its parameters.
+    /// Returns a function signature without the names of its parameters.
     fn types_of(signature: &str) -> String {
         let mut types = String::new();
         let mut is_name = false;

@@ -12,14 +12,14 @@ use http::{
 };
 use std::sync::Arc;
 
-/// The check of a request's token.
+/// Verifies the JWT of each Engine API request.
 pub(crate) struct TokenCheck {
     pub(crate) secret: JwtSecret,
     pub(crate) clock: Arc<UnixClock>,
 }
 
 impl TokenCheck {
-    /// The refusal of a request without a good token.
+    /// Returns a 401 response if the request lacks a valid token; `None` if it is authorised.
     pub(crate) fn refuse<B>(&self, request: &http::Request<B>) -> Option<HttpResponse> {
         let authorization = request.headers().get(AUTHORIZATION);
         let authorization = authorization.and_then(|value| value.to_str().ok());
@@ -27,7 +27,7 @@ impl TokenCheck {
     }
 }
 
-/// A response in the form of Go's `http.Error`.
+/// Returns a 401 response in the format of Go's `http.Error`.
 fn unauthorized(text: &str) -> HttpResponse {
     let text = format!("{text}\n");
     let mut response = page(StatusCode::UNAUTHORIZED, "text/plain; charset=utf-8", text);

@@ -6,10 +6,10 @@ use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use std::{sync::Arc, time::Duration};
 
-/// A request as hyper reads it.
+/// An incoming HTTP request, whose body has not been read yet.
 pub(crate) type HttpRequest = http::Request<Incoming>;
 
-/// The text of a request, charged to its connection until it has a response.
+/// The bytes of a request, charged to its connection's memory budget until it has a response.
 pub(crate) struct RequestText {
     pub(crate) bytes: Vec<u8>,
     held: Option<MemoryReservation>,
@@ -21,9 +21,9 @@ pub(crate) enum BodyError {
     TooLong,
     /// The client sends too slowly.
     TooSlow,
-    /// Too much waits in memory.
+    /// The port's memory budget is exhausted.
     NoRoom,
-    /// The client left.
+    /// The client disconnected.
     Gone,
 }
 
@@ -42,7 +42,7 @@ impl RequestText {
     pub(crate) async fn read(
         request: HttpRequest,
         bytes_max: usize,
-        time: Duration,
+        read_timeout: Duration,
         connection: &Arc<Connection>,
     ) -> Result<Self, BodyError> {
         let length = request.headers().get(CONTENT_LENGTH);
@@ -66,7 +66,7 @@ impl RequestText {
             }
             Ok(())
         };
-        tokio::time::timeout(time, read).await.unwrap_or(Err(BodyError::TooSlow))?;
+        tokio::time::timeout(read_timeout, read).await.unwrap_or(Err(BodyError::TooSlow))?;
         Ok(text)
     }
 }

@@ -32,21 +32,23 @@ use std::sync::Arc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// Headers of every response: the last block here, the term, and this node's part in it.
+/// The response header with the number of this member's head block.
 pub(crate) const BLOCK: HeaderName = HeaderName::from_static("x-blockraft-block");
+/// The response header with this member's Raft term.
 pub(crate) const TERM: HeaderName = HeaderName::from_static("x-blockraft-term");
+/// The response header with this member's Raft role.
 pub(crate) const ROLE: HeaderName = HeaderName::from_static("x-blockraft-role");
 /// Header of `/readyz`: the maximum size of a request's body in bytes, which the forwarder adopts.
 pub(super) const REQUEST_LIMIT: HeaderName = HeaderName::from_static("x-blockraft-request-limit");
 
-/// The access rules and the pages of one port.
+/// Checks the host and origin of a port's requests, and serves its probes, metrics and web UI.
 pub(crate) struct HttpFilter {
     pub(crate) api: Arc<Api>,
     pub(crate) probes: Arc<Probes>,
     pub(crate) hosts: Vec<String>,
     pub(crate) origins: Vec<String>,
     pub(crate) metrics: Option<Arc<MetricsSource>>,
-    /// The live page.
+    /// The web UI; `None` if it is disabled.
     pub(crate) ui: Option<Ui>,
     /// The deadlines of the requests that came through the cluster address, whose probes extend
     /// them.
@@ -61,7 +63,7 @@ impl HttpFilter {
         self.probes.is_stopping()
     }
 
-    /// Serves the live page and its event stream, which ends when `closing` is cancelled. Another
+    /// Serves the web UI and its event stream, which ends when `closing` is cancelled. Another
     /// member's page may subscribe to the events, just as it may make calls.
     pub(crate) fn ui<B>(
         &self,
@@ -72,18 +74,19 @@ impl HttpFilter {
         if self.refuse(request).is_some() {
             return None;
         }
-        let mut answer = ui.answer(request, closing)?;
+        let mut response = ui.answer(request, closing)?;
         let origin = request.headers().get(ORIGIN);
         if let Some(origin) = origin
             && origin.to_str().is_ok_and(|origin| is_allowed_origin(&self.origins, origin))
         {
-            answer.headers_mut().insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
-            answer.headers_mut().insert(VARY, HeaderValue::from_static("origin"));
+            response.headers_mut().insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
+            response.headers_mut().insert(VARY, HeaderValue::from_static("origin"));
         }
-        Some(answer)
+        Some(response)
     }
 
-    /// Probes and metrics. They skip the host check: orchestrators ask by address or any name.
+    /// Serves health probes and metrics. They skip the host check, because orchestrators connect by
+    /// address or by any name.
     pub(crate) fn page<B>(&self, request: &http::Request<B>) -> Option<HttpResponse> {
         if !matches!(*request.method(), Method::GET | Method::HEAD) {
             return None;
@@ -155,6 +158,7 @@ impl HttpFilter {
         }
     }
 
+    /// Adds the headers with the head's number, the Raft term and this member's role.
     pub(crate) fn name_state(&self, response: &mut HttpResponse) {
         let head_number = self.api.store.settled_head_number();
         let (term, role) = {

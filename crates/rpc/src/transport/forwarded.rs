@@ -1,4 +1,4 @@
-//! A member's side of the cluster address: stamped requests, and
+//! How a member serves the forwarder behind the cluster address: stamped requests, and
 //! [resumable](crate::context::session::resumption) WebSockets.
 
 use super::{body::RequestText, port::Port};
@@ -17,7 +17,8 @@ use futures::{FutureExt, future::BoxFuture};
 use std::{mem::take, sync::Arc};
 
 impl Port {
-    /// Like [`Self::respond`], for a request that came through the cluster address.
+    /// Responds to a request that came through the cluster address, within the deadline of its
+    /// stamp.
     pub(super) async fn respond_stamped(
         &self,
         stamp: RequestStamp,
@@ -67,7 +68,7 @@ pub(super) fn accept(
     }
 }
 
-/// Responds to a client's message, then starts the subscriptions that it asked for.
+/// Responds to a client's message, then starts the subscriptions that it requested.
 async fn respond(port: Arc<Port>, session: Arc<Session>, stamp: RequestStamp, text: RequestText) {
     let _busy = session.connection.begin_call();
     let message = Arc::new(Message::new(session.clone()));

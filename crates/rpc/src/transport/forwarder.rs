@@ -1,5 +1,6 @@
-//! The cluster address of `devnet` and Compose: a proxy for HTTP and WebSockets that stays with one
-//! member, and changes when that member fails (decision 0030).
+//! The forwarder: an HTTP and WebSocket proxy that sends all traffic to one member, and fails over
+//! to another when that member fails. It serves the cluster address of `devnet` and Compose
+//! (decision 0030).
 //!
 //! Requests keep their path and headers, so the member checks host, origin and keys. The forwarder
 //! buffers requests and responses in order to retry, within the limits of a member's port.
@@ -25,15 +26,22 @@ use crate::{
     config::Timeouts,
     context::connections::{ConnectionPermit, Connections},
 };
-use blockraft_primitives::limits::RPC_CONNECTION_COUNT_MAX;
+use blockraft_primitives::limits::{FORWARDER_RETRY_MS, RPC_CONNECTION_COUNT_MAX};
 use futures::{FutureExt, future::BoxFuture};
 use hyper::{server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use members::Members;
 use relay::Relay;
-use std::{convert::Infallible, sync::Arc};
+use std::{convert::Infallible, sync::Arc, time::Duration};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
+
+/// Delay before another attempt at the same member.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// How long a request or a WebSocket waits for a member after its first failure.
+const RETRY_TIME: Duration = Duration::from_millis(FORWARDER_RETRY_MS);
+/// The error message for a client when no member has responded within [`RETRY_TIME`].
+const NO_MEMBER: &str = "no member of the cluster is available";
 
 /// Forwards the clients of `listener` to the members at `addresses` (`host:port`), until the future
 /// is dropped.
@@ -52,9 +60,9 @@ pub fn forward(listener: TcpListener, addresses: Vec<String>) -> BoxFuture<'stat
             match listener.accept().await {
                 Ok((socket, _)) => match connections.open() {
                     Some(permit) => {
-                        let cut = permit.0.cut.clone();
+                        let close_token = permit.0.cut.clone();
                         let client = serve(members.clone(), socket, permit);
-                        members.tasks.spawn(cut.run_until_cancelled_owned(client));
+                        members.tasks.spawn(close_token.run_until_cancelled_owned(client));
                     }
                     None => drop(socket.try_write(ALL_BUSY)),
                 },

@@ -12,15 +12,15 @@ use soketto::{
 use std::{io, sync::Arc};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-/// A message or control frame from a client.
+/// A WebSocket message or control frame received from the other side.
 pub(crate) enum ClientMessage {
-    /// A whole message.
+    /// A complete text or binary message.
     Message(RequestText),
-    /// Needs a pong with the same payload.
+    /// A ping, which requires a pong with the same payload.
     Ping(Vec<u8>),
     /// The response to a ping.
     Pong,
-    /// The client's last frame, with its code if it has one.
+    /// A close frame, with its close code if it has one.
     Close(Option<[u8; 2]>),
 }
 
@@ -52,7 +52,7 @@ impl FrameError {
     }
 }
 
-/// Reads one client's messages.
+/// Reads the frames of one WebSocket, and assembles them into messages.
 pub(crate) struct FrameReader<R> {
     reader: R,
     connection: Arc<Connection>,
@@ -65,13 +65,13 @@ pub(crate) struct FrameReader<R> {
     frame: Option<Frame>,
     /// The message that is being read; a message may have several frames.
     message: Option<RequestText>,
-    /// Whether that message must be UTF-8.
+    /// Whether the current message is text, and must therefore be UTF-8.
     is_text: bool,
 }
 
 struct Frame {
     header: Header,
-    /// Bytes of its payload that have been read.
+    /// The number of payload bytes read so far.
     read: usize,
 }
 
@@ -98,8 +98,8 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         Self { is_peer_client: false, ..Self::new(reader, connection, usize::MAX) }
     }
 
-    /// The next message or control frame; `None` when the client has closed the connection.
-    /// Cancelling this loses nothing.
+    /// Returns the next message or control frame; `None` when the other side has closed the
+    /// connection. This is cancel safe.
     pub(crate) async fn next(&mut self) -> Result<Option<ClientMessage>, FrameError> {
         loop {
             if let Some(incoming) = self.parse()? {
@@ -127,13 +127,13 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
                     }
                 }
             };
-            let lacking = frame.header.payload_len() - frame.read;
+            let missing_len = frame.header.payload_len() - frame.read;
             let is_control = frame.header.opcode().is_control();
-            if lacking > self.buffer.len() && (is_control || self.buffer.is_empty()) {
+            if missing_len > self.buffer.len() && (is_control || self.buffer.is_empty()) {
                 self.frame = Some(frame);
                 return Ok(None);
             }
-            let mut payload = self.buffer.split_to(lacking.min(self.buffer.len()));
+            let mut payload = self.buffer.split_to(missing_len.min(self.buffer.len()));
             if frame.header.mask() != 0 {
                 unmask(&frame.header, frame.read, &mut payload);
             }
@@ -158,7 +158,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         }
     }
 
-    /// Checks that a frame may come now.
+    /// Validates a new frame's header against the current message and the size limit.
     fn begin(&mut self, header: &Header) -> Result<(), FrameError> {
         let continues = header.opcode() == OpCode::Continue;
         if self.is_peer_client && !header.is_masked() {
@@ -198,12 +198,12 @@ fn control(opcode: OpCode, payload: &[u8]) -> ClientMessage {
     }
 }
 
-/// Takes the mask off a piece of a payload that begins `read` bytes into it.
-fn unmask(header: &Header, read: usize, piece: &mut [u8]) {
+/// Unmasks a chunk that starts `offset` bytes into a frame's payload.
+fn unmask(header: &Header, offset: usize, chunk: &mut [u8]) {
     let mut mask = header.mask().to_be_bytes();
-    mask.rotate_left(read % 4);
-    for four in piece.chunks_mut(4) {
-        for (byte, key) in four.iter_mut().zip(mask) {
+    mask.rotate_left(offset % 4);
+    for word in chunk.chunks_mut(4) {
+        for (byte, key) in word.iter_mut().zip(mask) {
             *byte ^= key;
         }
     }
@@ -215,7 +215,7 @@ mod tests {
     use crate::context::connections::Connections;
     use tokio_util::sync::CancellationToken;
 
-    /// A frame as a client sends it.
+    /// Encodes a masked frame, as a client sends it.
     fn frame(opcode: OpCode, is_last: bool, payload: &[u8]) -> Vec<u8> {
         let mut header = Header::new(opcode);
         header.set_fin(is_last).set_masked(true).set_mask(0x1234_5678);
@@ -227,13 +227,14 @@ mod tests {
         bytes
     }
 
-    /// Returns the messages that a server reads from these bytes when they arrive in pieces of
-    /// `piece`, 20 bytes a message at most.
-    async fn read(bytes: &[u8], piece: usize) -> Vec<String> {
-        let place = Connections::new(1, CancellationToken::new()).open().expect("it is the first");
-        let pieces = bytes.chunks(piece).map(|piece| Ok::<_, io::Error>(io::Cursor::new(piece)));
+    /// Returns the messages that a server reads from these bytes when they arrive in chunks of
+    /// `chunk_len`. A message may have at most 20 bytes.
+    async fn read(bytes: &[u8], chunk_len: usize) -> Vec<String> {
+        let permit = Connections::new(1, CancellationToken::new()).open().expect("it is the first");
+        let pieces =
+            bytes.chunks(chunk_len).map(|chunk| Ok::<_, io::Error>(io::Cursor::new(chunk)));
         let reader = tokio_util::io::StreamReader::new(futures::stream::iter(pieces));
-        let mut frames = FrameReader::new(reader, place.0.clone(), 20);
+        let mut frames = FrameReader::new(reader, permit.0.clone(), 20);
         let mut seen = Vec::new();
         loop {
             let text = |bytes: Vec<u8>| String::from_utf8(bytes).expect("text");

@@ -17,8 +17,9 @@ pub(crate) struct Freshness {
     linearizable: bool,
 }
 
-/// The headers of a [`Freshness`].
+/// The request header with the lowest head block number that the client accepts.
 pub(crate) const MIN_BLOCK: HeaderName = HeaderName::from_static("x-blockraft-min-block");
+/// The request header that selects `local` or `linearizable` reads.
 pub(crate) const CONSISTENCY: HeaderName = HeaderName::from_static("x-blockraft-consistency");
 
 impl Freshness {
@@ -45,7 +46,7 @@ impl Freshness {
 
     /// Waits until this member's state is fresh enough, or returns the reason why it is not.
     pub(crate) async fn reach(self, api: &Api) -> RpcResult<()> {
-        let reached = async {
+        let caught_up = async {
             if self.linearizable {
                 api.backend.read_barrier().await.map_err(stale_state_error)?;
             }
@@ -58,8 +59,8 @@ impl Freshness {
             }
             Ok(())
         };
-        match tokio::time::timeout(Duration::from_millis(RPC_BLOCK_WAIT_MS), reached).await {
-            Ok(reached) => reached,
+        match tokio::time::timeout(Duration::from_millis(RPC_BLOCK_WAIT_MS), caught_up).await {
+            Ok(caught_up) => caught_up,
             Err(_) => Err(stale_state_error(format!(
                 "this node is still at block {}",
                 api.store.head_number()

@@ -1,5 +1,6 @@
-//! The tokens by which a consensus client proves that it knows the shared secret: HS256, made
-//! within the last minute. Refusals have geth's texts, which people search for.
+//! JWT authentication of the Engine API. A consensus client proves that it knows the shared secret
+//! with an HS256 token issued within the last minute. Refusals have geth's messages, which users
+//! search for.
 
 use alloy_primitives::hex;
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
@@ -12,17 +13,17 @@ use std::fmt;
 /// authentication.md).
 const TOKEN_AGE_MAX_S: u64 = 60;
 
-/// The 256 bits that node and consensus client share.
+/// The 256-bit JWT secret that the node shares with its consensus client.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct JwtSecret([u8; 32]);
 
-/// A text that is no secret.
+/// The error for a JWT secret that is not 64 hex digits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid JWT secret: expected 64 hex digits")]
 pub struct JwtSecretError;
 
 impl JwtSecret {
-    /// The secret with these bytes.
+    /// Creates a secret from its raw bytes.
     pub const fn new(bytes: [u8; 32]) -> Self {
         Self(bytes)
     }
@@ -34,7 +35,7 @@ impl JwtSecret {
         bytes.try_into().map(Self).map_err(|_| JwtSecretError)
     }
 
-    /// The content of a secret file.
+    /// Returns the secret as `0x`-prefixed hex, the format of a secret file.
     pub fn to_hex(&self) -> String {
         hex::encode_prefixed(self.0)
     }
@@ -49,8 +50,7 @@ impl JwtSecret {
         format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature))
     }
 
-    /// Whether an `Authorization` header admits its request at `now`; geth's text where it does
-    /// not.
+    /// Verifies the token in an `Authorization` header at `now`. The error is geth's message.
     pub(crate) fn admits(&self, authorization: Option<&str>, now: u64) -> Result<(), &'static str> {
         let token = authorization.and_then(|value| value.strip_prefix("Bearer ")).unwrap_or("");
         if token.is_empty() {
@@ -94,7 +94,8 @@ struct TokenHeader {
     alg: Option<String>,
 }
 
-/// Unix seconds, which the standard allows to have fractions. Other claims are ignored.
+/// A token's time claims in Unix seconds, which the standard allows to have fractions. Other claims
+/// are ignored.
 #[derive(Deserialize)]
 struct Claims {
     iat: Option<f64>,
@@ -108,14 +109,14 @@ fn decode<T: serde::de::DeserializeOwned>(segment: &str) -> Result<T, &'static s
 
 fn check_times(claims: &Claims, now: u64) -> Result<(), &'static str> {
     let now = now as f64;
-    let slack = TOKEN_AGE_MAX_S as f64;
+    let tolerance = TOKEN_AGE_MAX_S as f64;
     if claims.exp.is_some_and(|expires| expires <= now) {
         return Err("token is expired");
     }
     match claims.iat {
         None => Err("missing issued-at"),
-        Some(issued) if now - issued > slack => Err("stale token"),
-        Some(issued) if issued - now > slack => Err("future token"),
+        Some(issued) if now - issued > tolerance => Err("stale token"),
+        Some(issued) if issued - now > tolerance => Err("future token"),
         Some(_) => Ok(()),
     }
 }
@@ -127,7 +128,7 @@ mod tests {
     const NOW: u64 = 1_700_000_000;
     const SECRET: JwtSecret = JwtSecret::new([7; 32]);
 
-    /// A token of these parts, signed with [`SECRET`].
+    /// Returns a bearer token with this header and these claims, signed with [`SECRET`].
     fn signed(header: &str, claims: &str) -> String {
         let signed =
             format!("{}.{}", URL_SAFE_NO_PAD.encode(header), URL_SAFE_NO_PAD.encode(claims));

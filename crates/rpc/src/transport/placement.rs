@@ -11,12 +11,13 @@ use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
 };
 
-/// Connections on the node's thread: a test runner's HTTP connection and its WebSocket.
+/// The maximum number of connections served on the node's thread: enough for a test runner's HTTP
+/// connection and its WebSocket.
 const LOCAL_COUNT_MAX: usize = 2;
 
-/// The runtimes of a port's connections.
+/// Selects the tokio runtime that serves each new connection of a port.
 pub(super) struct Placement {
-    /// `None` serves all connections on the current runtime.
+    /// The runtime for connections beyond the first few; `None` serves all on the current runtime.
     overflow: Option<Handle>,
     local: Arc<Semaphore>,
 }
@@ -25,7 +26,7 @@ pub(super) struct Placement {
 pub(super) struct Placed {
     pub(super) socket: TcpStream,
     pub(super) runtime: Handle,
-    /// Held for as long as the connection is open.
+    /// The permit to use the current runtime, held for as long as the connection is open.
     pub(super) permit: Option<OwnedSemaphorePermit>,
 }
 

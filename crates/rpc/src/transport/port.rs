@@ -1,4 +1,4 @@
-//! One port: from a new connection to the response of its last request.
+//! Serves one RPC port: accepts connections and responds to their HTTP requests.
 
 use super::{
     auth::TokenCheck,
@@ -59,17 +59,18 @@ pub(super) const JSON: &str = "application/json; charset=utf-8";
 const GZIP_BYTES_MIN: usize = 8 * 1024;
 /// Compressing a response of this size takes milliseconds, so it counts as a bulk read.
 const GZIP_BULK_BYTES_MIN: usize = 512 * 1024;
-/// Pause after a connection that could not be accepted: the process may have too many files open.
+/// Delay after a failure to accept a connection: the process may have too many files open.
 pub(super) const ACCEPT_PAUSE: Duration = Duration::from_millis(20);
 /// The response to a new client while every connection is busy.
 pub(super) const ALL_BUSY: &[u8] =
     b"HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
 
-/// A port with its rules, methods and connections.
+/// One listening RPC port, with its access rules, methods and connections.
 pub(crate) struct Port {
     pub(super) filter: HttpFilter,
     pub(super) auth: Option<TokenCheck>,
-    /// `None` without a test key: every client may call every method.
+    /// The test key check; `None` if the node has no test key, so that every client may call every
+    /// method.
     pub(super) guests: Option<Guests>,
     pub(super) admin_key: Option<AdminKey>,
     /// The source of the beacon paths, which only `blockraft anvil` serves.
@@ -78,9 +79,9 @@ pub(crate) struct Port {
     pub(super) dispatcher: Arc<Dispatcher>,
     pub(super) request_bytes_max: usize,
     pub(super) timeouts: Timeouts,
-    /// Whether clients that accept gzip get long responses compressed.
+    /// Whether clients that accept gzip get large responses compressed.
     pub(super) compresses: bool,
-    /// The rules for browsers.
+    /// The CORS rules for browsers.
     pub(super) cors: Option<CorsLayer>,
     pub(super) connections: Arc<Connections>,
     pub(super) placement: Placement,
@@ -89,7 +90,8 @@ pub(crate) struct Port {
     pub(super) stop: ShutdownTokens,
 }
 
-/// The steps of a stop. Each includes those before it.
+/// The cancellation tokens for the stages of a port's shutdown. Each stage includes those before
+/// it.
 #[derive(Clone, Debug)]
 pub(crate) struct ShutdownTokens {
     /// Cancelled to close all WebSockets and refuse new ones.
@@ -144,10 +146,12 @@ impl Port {
         message: Option<&Arc<Message>>,
     ) -> Option<String> {
         let response = || self.dispatcher.respond(text, Some(connection), message);
-        let guests = self.guests.as_ref().filter(|_| !connection.has_key.load(Relaxed));
-        match (guests, connection.has_admin_key.load(Relaxed)) {
-            (Some(guests), true) => Box::pin(run_as_admin(guests.run(response()))).await,
-            (Some(guests), false) => Box::pin(guests.run(response())).await,
+        let test_key_auth = self.guests.as_ref().filter(|_| !connection.has_key.load(Relaxed));
+        match (test_key_auth, connection.has_admin_key.load(Relaxed)) {
+            (Some(test_key_auth), true) => {
+                Box::pin(run_as_admin(test_key_auth.run(response()))).await
+            }
+            (Some(test_key_auth), false) => Box::pin(test_key_auth.run(response())).await,
             (None, true) => Box::pin(run_as_admin(response())).await,
             (None, false) => response().await,
         }
@@ -161,17 +165,17 @@ impl Port {
                 return tracing::debug!(%error, "RPC client disconnected before it was served");
             }
         };
-        if let Some(place) = self.connections.open() {
-            let serve = self.clone().serve(socket, place).map(move |()| drop(permit));
+        if let Some(connection_permit) = self.connections.open() {
+            let serve = self.clone().serve(socket, connection_permit).map(move |()| drop(permit));
             self.tasks.spawn_on(serve, &runtime);
         } else if self.tls.is_none() {
             let _gone = socket.try_write(ALL_BUSY);
         }
     }
 
-    /// The task of a connection.
-    async fn serve(self: Arc<Self>, socket: TcpStream, place: ConnectionPermit) {
-        let connection = place.0.clone();
+    /// Serves a connection until it closes or is evicted.
+    async fn serve(self: Arc<Self>, socket: TcpStream, connection_permit: ConnectionPermit) {
+        let connection = connection_permit.0.clone();
         tokio::select! {
             () = connection.cut.cancelled() => {}
             () = self.serve_requests(socket, &connection) => {}
@@ -193,12 +197,12 @@ impl Port {
             Ok::<_, Infallible>(port.answer(request, connection).await)
         });
         // Each poll of a token takes its lock, so connections do not share one.
-        let no_requests = self.stop.requests.child_token();
+        let stop_requests = self.stop.requests.child_token();
         let http = http1::Builder::new()
             .timer(TokioTimer::new())
             .header_read_timeout(self.timeouts.idle)
-            // A client may close its sending side and still read (RFC 9112, 9.6). `abandonment`
-            // handles one that has left.
+            // A client may close its sending side and still read (RFC 9112, 9.6). The reads of one
+            // that has disconnected are cancelled separately, as abandoned.
             .half_close(true)
             .serve_connection(
                 TokioIo::new(Stream::new(socket, connection.clone(), self.timeouts.stall)),
@@ -206,9 +210,9 @@ impl Port {
             )
             .with_upgrades();
         let mut http = pin!(http);
-        let ended = tokio::select! {
-            ended = http.as_mut() => ended,
-            () = no_requests.cancelled() => {
+        let result = tokio::select! {
+            result = http.as_mut() => result,
+            () = stop_requests.cancelled() => {
                 if !connection.has_asked() {
                     return;
                 }
@@ -216,7 +220,7 @@ impl Port {
                 http.await
             }
         };
-        if let Err(error) = ended {
+        if let Err(error) = result {
             return tracing::debug!(%error, "RPC connection closed with an error");
         }
         let upgrade = connection.upgrade.lock().take();
@@ -231,16 +235,16 @@ impl Port {
         connection.record_request();
         connection.has_unread_body.store(!request.body().is_end_stream(), Relaxed);
         let refused = self.auth.as_ref().and_then(|auth| auth.refuse(&request));
-        let other = refused
+        let non_rpc_response = refused
             .or_else(|| self.filter.ui(&request, &self.stop.sockets))
             .or_else(|| self.filter.page(&request))
             .or_else(|| self.filter.refuse(&request));
-        let response = if let Some(other) = other {
-            other
+        let response = if let Some(non_rpc_response) = non_rpc_response {
+            non_rpc_response
         } else {
-            let is_of_browser =
+            let is_from_browser =
                 request.headers().contains_key(ORIGIN) || request.method() == Method::OPTIONS;
-            let mut response = match self.cors.as_ref().filter(|_| is_of_browser) {
+            let mut response = match self.cors.as_ref().filter(|_| is_from_browser) {
                 Some(cors) => answer_browser(self, cors, request, connection).await,
                 None => answer_calls(self, request, connection).await,
             };
@@ -271,8 +275,8 @@ async fn answer_calls(
     connection: &Arc<Connection>,
 ) -> HttpResponse {
     let request_bytes_max = port.request_bytes_max;
-    if let Some(guests) = &port.guests {
-        connection.has_key.store(guests.has_key(&request), Relaxed);
+    if let Some(test_key_auth) = &port.guests {
+        connection.has_key.store(test_key_auth.has_key(&request), Relaxed);
     }
     if let Some(key) = &port.admin_key {
         connection.has_admin_key.store(key.is_in(&request), Relaxed);
@@ -379,7 +383,7 @@ async fn long_response(
     let body = if text.len() < LONG_BYTES {
         ResponseBody::short(encode(text))
     } else {
-        let Some(mut held) = connection.hold_answer(text.len()).await else {
+        let Some(mut reservation) = connection.hold_answer(text.len()).await else {
             return response_dropped();
         };
         let class =
@@ -391,8 +395,8 @@ async fn long_response(
         };
         match bytes {
             Ok(bytes) => {
-                held.shrink_to(bytes.len());
-                ResponseBody::long(bytes, held)
+                reservation.shrink_to(bytes.len());
+                ResponseBody::long(bytes, reservation)
             }
             Err(error) => return failure(StatusCode::SERVICE_UNAVAILABLE, error),
         }
@@ -405,7 +409,7 @@ async fn long_response(
     response
 }
 
-/// The content types that geth takes, with any parameters.
+/// Returns whether the request has a JSON content type that geth accepts, with any parameters.
 fn is_json(request: &HttpRequest) -> bool {
     let value = request.headers().get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
     let name = value.and_then(|value| value.split(';').next()).unwrap_or_default().trim();
@@ -414,7 +418,7 @@ fn is_json(request: &HttpRequest) -> bool {
         .any(|known| known.eq_ignore_ascii_case(name))
 }
 
-/// The response to a request that was not read to its end.
+/// Returns the error response for a request whose body could not be read completely.
 pub(super) fn body_error_response(reason: &BodyError, bytes_max: usize) -> HttpResponse {
     match reason {
         BodyError::TooLong => {

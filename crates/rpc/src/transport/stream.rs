@@ -24,10 +24,10 @@ const LINGER: Duration = Duration::from_secs(10);
 /// A connection counts as active each time it has transferred this many bytes.
 const MOVED_BYTES: usize = 16 * 1024;
 
-/// A socket without TLS, or with it.
+/// A plain TCP socket or a TLS stream.
 pub(crate) type Socket = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
-/// The socket of a connection.
+/// A client's socket, with activity tracking, a write stall timeout and a lingering close.
 pub(crate) struct Stream {
     socket: Socket,
     connection: Arc<Connection>,
@@ -40,8 +40,19 @@ pub(crate) struct Stream {
 }
 
 impl Stream {
-    pub(crate) fn new(socket: Socket, connection: Arc<Connection>, stall_time: Duration) -> Self {
-        Self { socket, connection, moved_bytes: 0, stall_time, stall: None, linger: None }
+    pub(crate) fn new(
+        socket: Socket,
+        connection: Arc<Connection>,
+        stall_timeout: Duration,
+    ) -> Self {
+        Self {
+            socket,
+            connection,
+            moved_bytes: 0,
+            stall_time: stall_timeout,
+            stall: None,
+            linger: None,
+        }
     }
 
     fn note(&mut self, bytes: usize) {
@@ -75,8 +86,8 @@ impl Stream {
             self.stall = None;
             return result;
         }
-        let time = self.stall_time;
-        let stall = self.stall.get_or_insert_with(|| Box::pin(tokio::time::sleep(time)));
+        let stall_timeout = self.stall_time;
+        let stall = self.stall.get_or_insert_with(|| Box::pin(tokio::time::sleep(stall_timeout)));
         ready!(stall.as_mut().poll(context));
         Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
     }
@@ -110,9 +121,9 @@ impl AsyncWrite for Stream {
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-        pieces: &[io::IoSlice<'_>],
+        buffers: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let written = Pin::new(&mut self.socket).poll_write_vectored(context, pieces);
+        let written = Pin::new(&mut self.socket).poll_write_vectored(context, buffers);
         let count = ready!(self.check_write(context, written))?;
         self.note(count);
         Poll::Ready(Ok(count))

@@ -1,4 +1,4 @@
-//! TLS at the RPC port. The certificate is read again from time to time, so that a renewed one
+//! TLS for the RPC port. The certificate is reloaded periodically, so that a renewed one
 //! needs no restart.
 
 use parking_lot::RwLock;
@@ -14,12 +14,12 @@ use tokio_rustls::{
     server::TlsStream,
 };
 
-/// How often the files are read.
+/// Interval between reloads of the certificate and key files.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
-/// How long a client may take to agree on keys.
+/// How long a client may take to complete the TLS handshake.
 const HANDSHAKE_TIME: Duration = Duration::from_secs(10);
 
-/// Where the certificate comes from. It is read again from time to time, on a worker thread.
+/// A function that loads the TLS certificate. It is called again periodically, on a worker thread.
 #[derive(Clone)]
 pub struct CertificateSource(Arc<dyn Fn() -> io::Result<Certificate> + Send + Sync>);
 
@@ -36,10 +36,10 @@ impl fmt::Debug for CertificateSource {
     }
 }
 
-/// A certificate with its chain, and its key: PEM, as in the files of certbot.
+/// A TLS certificate chain and its private key, PEM-encoded as in certbot's files.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Certificate {
-    /// The server's own certificate first.
+    /// The certificate chain, starting with the server's certificate.
     pub chain: Vec<u8>,
     /// The private key.
     pub key: Vec<u8>,
@@ -54,7 +54,7 @@ impl fmt::Debug for Certificate {
 /// Why a certificate cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum CertificateError {
-    /// A file cannot be read.
+    /// The certificate file or the key file cannot be read.
     #[error(transparent)]
     Read(#[from] io::Error),
     /// There is no certificate in the file, or it is damaged.
@@ -68,7 +68,7 @@ pub enum CertificateError {
     Pair(#[from] tokio_rustls::rustls::Error),
 }
 
-/// The server's side of TLS.
+/// Accepts TLS connections with the most recently loaded certificate.
 pub(crate) struct Tls {
     source: CertificateSource,
     current: RwLock<(Certificate, TlsAcceptor)>,
@@ -92,35 +92,35 @@ impl Tls {
     pub(crate) async fn keep_renewed(self: Arc<Self>) {
         let mut ticks = tokio::time::interval(RENEWAL_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut refused = None;
+        let mut last_error = None;
         loop {
             ticks.tick().await;
             let this = self.clone();
-            let Ok(renewed) = tokio::task::spawn_blocking(move || this.renew()).await else {
+            let Ok(reloaded) = tokio::task::spawn_blocking(move || this.renew()).await else {
                 return;
             };
-            match renewed {
-                Ok(false) => refused = None,
+            match reloaded {
+                Ok(false) => last_error = None,
                 Ok(true) => {
-                    refused = None;
+                    last_error = None;
                     tracing::info!("reloaded the TLS certificate of the RPC port");
                 }
                 Err(error) => {
                     let reason = error.to_string();
-                    if refused.as_ref() != Some(&reason) {
+                    if last_error.as_ref() != Some(&reason) {
                         tracing::warn!(
                             %error,
                             "failed to reload the TLS certificate of the RPC port, so the old one stays in use; \
                              check --http.tls-cert and --http.tls-key"
                         );
                     }
-                    refused = Some(reason);
+                    last_error = Some(reason);
                 }
             }
         }
     }
 
-    /// Whether there was a new certificate.
+    /// Loads the certificate again, and returns whether it has changed.
     fn renew(&self) -> Result<bool, CertificateError> {
         let certificate = (self.source.0)()?;
         if self.current.read().0 == certificate {
@@ -155,9 +155,9 @@ mod tests {
     use parking_lot::Mutex;
 
     fn made() -> Certificate {
-        let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).expect("made");
-        let chain = made.cert.pem();
-        let key = made.signing_key.serialize_pem();
+        let generated = rcgen::generate_simple_self_signed(["localhost".to_owned()]).expect("made");
+        let chain = generated.cert.pem();
+        let key = generated.signing_key.serialize_pem();
         Certificate { chain: chain.into(), key: key.into() }
     }
 

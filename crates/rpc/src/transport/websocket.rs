@@ -1,5 +1,5 @@
-//! One WebSocket from its handshake to its close. Calls run side by side, as far as the client
-//! reads their responses.
+//! Serves one WebSocket from its handshake to its close. Calls run concurrently, as long as the
+//! client keeps reading their responses.
 
 use super::{
     body::{HttpRequest, RequestText},
@@ -42,7 +42,7 @@ const PING_INTERVAL: Duration = Duration::from_secs(30);
 /// How long running calls may delay the close frame, and how long the client may then take to
 /// close.
 const CLOSE_TIME: Duration = Duration::from_secs(1);
-/// The most that fits into a close frame beside its code (RFC 6455, 5.5).
+/// The maximum length of the reason in a close frame (RFC 6455, 5.5).
 const REASON_BYTES_MAX: usize = 123;
 
 /// The close code for a client that is refused.
@@ -82,7 +82,7 @@ pub(crate) fn upgrade(connection: &Connection, mut request: HttpRequest) -> Http
     }
 }
 
-/// Serves a WebSocket until one of the two sides ends it.
+/// Serves a WebSocket until either side closes it.
 pub(crate) async fn serve(port: Arc<Port>, socket: Upgraded, connection: Arc<Connection>) {
     let (queue, queued) = mpsc::channel(RPC_SOCKET_MESSAGE_COUNT_MAX);
     let is_resumable = connection.is_resumable.load(Relaxed);
@@ -103,9 +103,9 @@ pub(crate) async fn serve(port: Arc<Port>, socket: Upgraded, connection: Arc<Con
     run(socket, &session, queued, bytes_max, closing, on_message).await;
 }
 
-/// Reads a client's messages and writes those in `queued`, until the client leaves or `closing`
-/// completes. `on_message` returns the task that responds to a message; the number of such tasks is
-/// limited.
+/// Reads a client's messages and writes those in `queued`, until the client disconnects or
+/// `closing` completes. `on_message` returns the task that responds to a message; the number of
+/// such tasks is limited.
 pub(super) async fn run<F: Future<Output = ()> + Send + 'static>(
     socket: Upgraded,
     session: &Arc<Session>,
@@ -121,27 +121,27 @@ pub(super) async fn run<F: Future<Output = ()> + Send + 'static>(
     let mut writing = pin!(write(BufWriter::new(writer), queued));
     let mut running = JoinSet::new();
     let mut pings = interval_at(Instant::now() + PING_INTERVAL, PING_INTERVAL);
-    let mut is_heard = true;
+    let mut has_received_frame = true;
     let code = loop {
-        let may_ask = running.is_empty()
+        let may_read = running.is_empty()
             || running.len() < RPC_SOCKET_MESSAGE_COUNT_MAX && connection.may_ask();
         let incoming = tokio::select! {
             // The client has disconnected or stopped reading.
             _ = &mut writing => return,
             close = &mut closing => break close.0,
             Some(_) = running.join_next() => continue,
-            () = sleep(ROOM_RETRY), if !may_ask => continue,
+            () = sleep(ROOM_RETRY), if !may_read => continue,
             _ = pings.tick() => {
-                if !is_heard && connection.idle_time() > PING_INTERVAL {
+                if !has_received_frame && connection.idle_time() > PING_INTERVAL {
                     return;
                 }
-                is_heard = false;
+                has_received_frame = false;
                 let _full_or_gone = session.queue.try_send(ServerMessage::Ping);
                 continue;
             }
-            incoming = frames.next(), if may_ask => incoming,
+            incoming = frames.next(), if may_read => incoming,
         };
-        is_heard = true;
+        has_received_frame = true;
         match incoming {
             Ok(Some(ClientMessage::Message(text))) => {
                 connection.record_request();
@@ -176,7 +176,7 @@ pub(super) async fn run<F: Future<Output = ()> + Send + 'static>(
         timeout(2 * CLOSE_TIME, async { tokio::join!(writing, finish, frames.discard()) }).await;
 }
 
-/// Writes queued messages to the socket, up to the last frame.
+/// Writes queued messages to the socket, up to and including the close frame.
 async fn write(
     mut writer: impl AsyncWrite + Unpin,
     mut queued: mpsc::Receiver<ServerMessage>,
@@ -184,7 +184,7 @@ async fn write(
     let mut codec = Codec::new();
     while let Some(next) = queued.recv().await {
         let (opcode, payload) = match &next {
-            ServerMessage::Text(text, _held) => (OpCode::Text, text.as_bytes()),
+            ServerMessage::Text(text, _reservation) => (OpCode::Text, text.as_bytes()),
             ServerMessage::Ping => (OpCode::Ping, [].as_slice()),
             ServerMessage::Pong(payload) => (OpCode::Pong, payload.as_slice()),
             ServerMessage::Close(code) => (OpCode::Close, code.as_slice()),
@@ -203,7 +203,7 @@ async fn write(
     Ok(())
 }
 
-/// Responds to one message, then starts the subscriptions that it asked for.
+/// Responds to one message, then starts the subscriptions that it requested.
 async fn answer(port: Arc<Port>, session: Arc<Session>, text: RequestText) {
     let _busy = session.connection.begin_call();
     let message = Arc::new(Message::new(session.clone()));

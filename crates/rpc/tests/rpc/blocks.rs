@@ -1,4 +1,4 @@
-//! Blocks, transactions and receipts, field by field.
+//! Tests the JSON of blocks, transactions and receipts, field by field.
 
 use crate::fixture::{BOB, STORE, alice, call, cheap_transfer, node, raw, transfer};
 use serde_json::{Value, json};
@@ -48,18 +48,18 @@ async fn block_json_matches_geth() {
     let by_hash = client.result("eth_getBlockByHash", json!([block.hash(), false])).await;
     assert_eq!(by_hash, expected);
 
-    let mut alone = expected.clone();
+    let mut expected_header = expected.clone();
     for name in ["size", "transactions", "uncles", "withdrawals"] {
-        alone.as_object_mut().unwrap().remove(name);
+        expected_header.as_object_mut().unwrap().remove(name);
     }
-    assert_eq!(client.result("eth_getHeaderByNumber", json!(["latest"])).await, alone);
-    assert_eq!(client.result("eth_getHeaderByHash", json!([block.hash()])).await, alone);
+    assert_eq!(client.result("eth_getHeaderByNumber", json!(["latest"])).await, expected_header);
+    assert_eq!(client.result("eth_getHeaderByHash", json!([block.hash()])).await, expected_header);
 
     expected["transactions"] = json!([transaction(&block, 0)]);
     assert_eq!(client.result("eth_getBlockByNumber", json!(["0x1", true])).await, expected);
 }
 
-/// A transfer's JSON; in a block, or pending.
+/// Returns the expected JSON of Alice's first value transfer, at `index` in `block`.
 fn transaction(block: &blockraft_primitives::SealedBlock, index: usize) -> Value {
     let tx = &block.transactions[index];
     let signature = tx.signature();
@@ -123,16 +123,16 @@ async fn receipt_logs_include_their_block_positions() {
         node.append(&[transfer(1, 5), call(2, contract, &[1; 32]), call(3, contract, &[2; 32])]);
     let hash = block.transactions[2].tx_hash();
     let receipt = &block.receipts[2];
-    let place = json!({
+    let position = json!({
         "blockHash": block.hash(), "blockNumber": "0x2",
         "transactionHash": hash, "transactionIndex": "0x2",
     });
-    let with_place = |mut value: Value| {
+    let with_position = |mut value: Value| {
         let fields = value.as_object_mut().unwrap();
-        fields.extend(place.as_object().unwrap().clone());
+        fields.extend(position.as_object().unwrap().clone());
         value
     };
-    let log = with_place(json!({
+    let log = with_position(json!({
         "address": format!("{contract:#x}"),
         "topics": ["0x000000000000000000000000000000000000000000000000000000000000002a"],
         "data": format!("0x{}", "02".repeat(32)),
@@ -140,7 +140,7 @@ async fn receipt_logs_include_their_block_positions() {
         "logIndex": "0x1",
         "removed": false,
     }));
-    let expected = with_place(json!({
+    let expected = with_position(json!({
         "type": "0x2",
         "status": "0x1",
         "from": format!("{:#x}", alice().address()),
@@ -215,14 +215,17 @@ async fn pending_block_applies_pooled_transactions_to_the_head() {
     let tx = transfer(1, 6);
     let client = node.client;
     client.result("eth_sendRawTransaction", json!([raw(&tx)])).await;
-    // It cannot pay the base fee.
+    // This transaction cannot pay the base fee, so the pending block omits it.
     client.result("eth_sendRawTransaction", json!([raw(&cheap_transfer(2))])).await;
     let pending = client.result("eth_getBlockByNumber", json!(["pending", false])).await;
-    let shown = |name: &str| pending[name].clone();
-    assert_eq!(shown("number"), "0x2");
-    assert_eq!(shown("parentHash"), json!(block.hash()));
-    assert_eq!(shown("transactions"), json!([tx.tx_hash()]));
-    assert_eq!([shown("hash"), shown("nonce"), shown("miner")], [const { Value::Null }; 3]);
+    let pending_field = |name: &str| pending[name].clone();
+    assert_eq!(pending_field("number"), "0x2");
+    assert_eq!(pending_field("parentHash"), json!(block.hash()));
+    assert_eq!(pending_field("transactions"), json!([tx.tx_hash()]));
+    assert_eq!(
+        [pending_field("hash"), pending_field("nonce"), pending_field("miner")],
+        [const { Value::Null }; 3]
+    );
     let full = client.result("eth_getBlockByNumber", json!(["pending", true])).await;
     assert_eq!(full["transactions"][0]["hash"], json!(tx.tx_hash()));
     assert_eq!(full["transactions"][0]["blockHash"], Value::Null);

@@ -1,11 +1,11 @@
-//! Calls that change nothing.
+//! Tests `eth_call`, `eth_estimateGas` and `eth_createAccessList`.
 
 use crate::fixture::{BOB, ECHO, LOOP, NOBODY, STORE, alice, node, node_of};
 use alloy_primitives::U64;
 use blockraft_primitives::ClusterGenesis;
 use serde_json::{Value, json};
 
-/// `Error("user error")`, behind the zero byte that makes the echo revert with it.
+/// The ABI encoding of `Error("user error")`, in hex.
 const USER_ERROR: &str = "08c379a00000000000000000000000000000000000000000000000000000000000000020000000000000000000000000000000000000000000000000000000000000000a75736572206572726f7200000000000000000000000000000000000000000000";
 
 #[tokio::test]
@@ -20,7 +20,7 @@ async fn eth_call_returns_the_contract_output() {
     // `data` is the old name.
     let old = json!([{"to": echo, "data": "0x01"}]);
     assert_eq!(client.result("eth_call", old).await, "0x01");
-    // Before it was deployed there was nothing to run.
+    // The account has no code before the deployment.
     assert_eq!(client.result("eth_call", json!([request, "0x0"])).await, "0x");
     let refusal = client.refusal("eth_call", json!([request, "0x99"])).await;
     assert_eq!(refusal, (-32000, "header not found".to_owned()));
@@ -31,13 +31,13 @@ async fn revert_returns_error_code_3_with_data() {
     let node = node().await;
     let echo = node.deploy(0, ECHO);
     let client = node.client;
-    // The echo reverts with its whole input when that begins with a zero byte.
+    // The echo contract reverts with its whole input when that begins with a zero byte.
     let plain = json!([{"to": echo, "input": "0x00aa"}]);
     let expected = json!({"code": 3, "message": "execution reverted", "data": "0x00aa"});
     for method in ["eth_call", "eth_estimateGas"] {
         assert_eq!(client.error(method, plain.clone()).await, expected, "{method}");
     }
-    // revert(0, 100) of a constant: code that copies itself and reverts with an `Error(string)`.
+    // This code copies the 100 bytes of an `Error(string)` from its own end, and reverts with them.
     let code = format!("0x6064600a5f3960645ffd{USER_ERROR}");
     let overrides = json!({NOBODY.to_string(): {"code": code}});
     let call = json!([{"to": NOBODY}, "latest", overrides]);
@@ -91,17 +91,17 @@ async fn eth_call_applies_state_and_block_overrides() {
         let params = json!([{"to": NOBODY}, "latest", {NOBODY.to_string(): account}, block]);
         assert_eq!(client.result("eth_call", params).await, expected, "{code}");
     }
-    // A precompile is gone where something else is put, or answers elsewhere.
+    // An override can replace a precompile with code, or move it to another address.
     let identity = "0x0000000000000000000000000000000000000004";
     let request = |to: &str| json!({"to": to, "input": "0x0102"});
-    let put = json!([request(identity), "latest", {identity: {"code": "0x602a5f5260205ff3"}}]);
-    assert_eq!(client.result("eth_call", put).await, word(42));
-    let elsewhere = json!({identity: {"movePrecompileToAddress": NOBODY}});
-    let moved = json!([request(&NOBODY.to_string()), "latest", elsewhere]);
+    let replaced = json!([request(identity), "latest", {identity: {"code": "0x602a5f5260205ff3"}}]);
+    assert_eq!(client.result("eth_call", replaced).await, word(42));
+    let move_override = json!({identity: {"movePrecompileToAddress": NOBODY}});
+    let moved = json!([request(&NOBODY.to_string()), "latest", move_override]);
     assert_eq!(client.result("eth_call", moved).await, "0x0102");
-    let none = json!([request(identity), "latest", {BOB.to_string(): {"movePrecompileToAddress": NOBODY}}]);
+    let not_a_precompile = json!([request(identity), "latest", {BOB.to_string(): {"movePrecompileToAddress": NOBODY}}]);
     let text = format!("account {BOB} is not a precompile");
-    assert_eq!(client.refusal("eth_call", none).await, (-32000, text));
+    assert_eq!(client.refusal("eth_call", not_a_precompile).await, (-32000, text));
     // Without a price the base fee reads zero; with one it is the block's.
     let base_fee = json!({NOBODY.to_string(): {"code": "0x485f5260205ff3"}});
     let free = json!([{"to": NOBODY}, "latest", base_fee]);
@@ -125,15 +125,15 @@ async fn unaffordable_call_is_rejected_before_execution() {
 
     let from = alice().address();
     let base_fee = node.store.head().base_fee_per_gas.unwrap();
-    let short = format!(
+    let fee_error = format!(
         "max fee per gas less than block base fee: address {from}, maxFeePerGas: 1, baseFee: {base_fee}"
     );
     for price in ["gasPrice", "maxFeePerGas"] {
         let request = json!([{"from": from, "to": BOB, "gas": "0x5208", price: "0x1"}]);
         let refusal = node.client.refusal("eth_call", request.clone()).await;
-        assert_eq!(refusal, (-32000, format!("err: {short} (supplied gas 21000)")));
+        assert_eq!(refusal, (-32000, format!("err: {fee_error} (supplied gas 21000)")));
         let refusal = node.client.refusal("eth_estimateGas", request).await;
-        assert_eq!(refusal, (-32000, format!("failed with 21000 gas: {short}")));
+        assert_eq!(refusal, (-32000, format!("failed with 21000 gas: {fee_error}")));
     }
 }
 
@@ -160,9 +160,9 @@ async fn gas_estimates_are_sufficient_and_tight() {
     // The next block's base fee is sufficient, although the last block's was higher.
     let history = client.result("eth_feeHistory", json!(["0x1", "latest", []])).await;
     let next = &history["baseFeePerGas"][1];
-    let fair =
+    let at_next_base_fee =
         json!([{"from": from, "to": BOB, "maxFeePerGas": next, "maxPriorityFeePerGas": "0x0"}]);
-    assert_eq!(client.result("eth_estimateGas", fair).await, "0x5208");
+    assert_eq!(client.result("eth_estimateGas", at_next_base_fee).await, "0x5208");
 
     let input = format!("0x{}", "11".repeat(32));
     let call = json!({"from": from, "to": store, "input": input});
@@ -172,12 +172,13 @@ async fn gas_estimates_are_sufficient_and_tight() {
     let used = block.receipts[0].cumulative_gas_used;
     assert!(estimate >= used && estimate <= used + used / 50, "{estimate} for {used}");
 
-    let poor = json!([{"from": NOBODY, "to": BOB, "value": "0x1", "gasPrice": "0x77359400"}]);
-    let refusal = client.refusal("eth_estimateGas", poor).await;
+    let unfunded = json!([{"from": NOBODY, "to": BOB, "value": "0x1", "gasPrice": "0x77359400"}]);
+    let refusal = client.refusal("eth_estimateGas", unfunded).await;
     assert_eq!(refusal, (-32000, "insufficient funds for transfer".to_owned()));
     let balance = client.result("eth_getBalance", json!([from, "latest"])).await;
-    let all = json!([{"from": from, "to": BOB, "value": balance, "gasPrice": "0x77359400"}]);
-    let refusal = client.refusal("eth_estimateGas", all).await;
+    let whole_balance =
+        json!([{"from": from, "to": BOB, "value": balance, "gasPrice": "0x77359400"}]);
+    let refusal = client.refusal("eth_estimateGas", whole_balance).await;
     assert_eq!(refusal, (-32000, "insufficient funds for transfer".to_owned()));
 }
 
@@ -212,7 +213,8 @@ async fn state_gas_lets_a_call_use_up_to_the_block_gas_limit() {
     let code = client.result("eth_call", deployment).await;
     assert_eq!(code, format!("0x{}", "00".repeat(40_000)));
 
-    // Memory for 20 million gas is too much for a transaction, for 79 million too much for a call.
+    // Memory expansion that costs 20 million gas exceeds a transaction's limit, and 79 million
+    // exceeds a call's.
     let refusal = client.refusal("eth_estimateGas", json!([{"input": "0x5f6230d40052"}])).await;
     assert_eq!(refusal, (-32000, "gas required exceeds allowance (100000000)".to_owned()));
     let refusal = client.refusal("eth_call", json!([{"input": "0x5f6261a80052"}])).await;

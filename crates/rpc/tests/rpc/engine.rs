@@ -1,4 +1,5 @@
-//! The Engine API's port: authentication, the shape of calls, and that each method is documented.
+//! Tests the Engine API's port: authentication, parameter validation, and that each method is
+//! documented.
 
 use crate::{
     fixture::{Node, node_with},
@@ -22,7 +23,7 @@ use tokio::{sync::mpsc, task::JoinSet};
 const NOW: u64 = 1_700_000_000;
 const SECRET: JwtSecret = JwtSecret::new([0x2a; 32]);
 
-/// A node whose engine finds every payload valid and moves nothing.
+/// A test node with a stub engine, which reports every payload as valid and never moves the head.
 struct EngineFixture {
     node: Node,
     client: Client,
@@ -30,7 +31,7 @@ struct EngineFixture {
 }
 
 async fn start_engine() -> EngineFixture {
-    let (calls, mut taken) = mpsc::channel(8);
+    let (calls, mut call_receiver) = mpsc::channel(8);
     let node = node_with(|config| {
         config.ui = true;
         config.engine = Some(EngineConfig {
@@ -45,7 +46,7 @@ async fn start_engine() -> EngineFixture {
     .await;
     let mut engine = JoinSet::new();
     engine.spawn(async move {
-        while let Some(call) = taken.recv().await {
+        while let Some(call) = call_receiver.recv().await {
             let _gone = match call {
                 EngineCall::NewPayload { hash, reply, .. } => {
                     reply.begin().is_some_and(|(reply, _)| reply.send(Ok(valid(hash))).is_ok())
@@ -76,29 +77,29 @@ impl EngineFixture {
         self.client.send("POST", "/", &headers, &body.to_string()).await
     }
 
-    /// A call with a token.
+    /// Calls a method with a valid JWT, and returns the whole response.
     async fn call(&self, method: &str, params: Value) -> Value {
         let headers = format!("Host: localhost\r\n{}", bearer(NOW));
-        let answer = self.post(&headers, method, params).await;
-        assert_eq!(answer.status, 200, "{}", answer.body);
-        answer.json()
+        let response = self.post(&headers, method, params).await;
+        assert_eq!(response.status, 200, "{}", response.body);
+        response.json()
     }
 
     async fn refusal(&self, method: &str, params: Value) -> (i64, String) {
-        let answer = self.call(method, params).await;
-        let error = &answer["error"];
-        let text = error["message"].as_str().unwrap_or_else(|| panic!("{method}: {answer}"));
+        let response = self.call(method, params).await;
+        let error = &response["error"];
+        let text = error["message"].as_str().unwrap_or_else(|| panic!("{method}: {response}"));
         (error["code"].as_i64().expect("a code"), text.to_owned())
     }
 }
 
-fn bearer(iat: u64) -> String {
-    format!("Authorization: Bearer {}\r\n", SECRET.token(iat))
+fn bearer(issued_at: u64) -> String {
+    format!("Authorization: Bearer {}\r\n", SECRET.token(issued_at))
 }
 
 #[tokio::test]
 async fn engine_api_requires_a_fresh_jwt() {
-    let served = start_engine().await;
+    let fixture = start_engine().await;
     let foreign = format!("Authorization: Bearer {}\r\n", JwtSecret::new([1; 32]).token(NOW));
     let rows = [
         (String::new(), "missing token"),
@@ -108,66 +109,64 @@ async fn engine_api_requires_a_fresh_jwt() {
     ];
     for (header, text) in rows {
         let headers = format!("Host: localhost\r\n{header}");
-        let answer = served.post(&headers, "eth_chainId", json!([])).await;
-        assert_eq!((answer.status, answer.body.as_str()), (401, format!("{text}\n").as_str()));
-        assert_eq!(answer.header("content-type"), Some("text/plain; charset=utf-8"));
+        let response = fixture.post(&headers, "eth_chainId", json!([])).await;
+        assert_eq!((response.status, response.body.as_str()), (401, format!("{text}\n").as_str()));
+        assert_eq!(response.header("content-type"), Some("text/plain; charset=utf-8"));
     }
     // The upgrade to a WebSocket is a request like any other.
     let upgrade = "Host: localhost\r\nUpgrade: websocket\r\n";
-    assert_eq!(served.client.send("GET", "/", upgrade, "").await.status, 401);
+    assert_eq!(fixture.client.send("GET", "/", upgrade, "").await.status, 401);
     // A valid token does not bypass the host allowlist.
     for (host, status) in [("engine.example", 200), ("evil.example", 403)] {
         let headers = format!("Host: {host}\r\n{}", bearer(NOW));
-        let answer = served.post(&headers, "eth_chainId", json!([])).await;
-        assert_eq!(answer.status, status, "{host}");
+        let response = fixture.post(&headers, "eth_chainId", json!([])).await;
+        assert_eq!(response.status, status, "{host}");
     }
 }
 
 #[tokio::test]
 async fn engine_port_serves_engine_and_regular_namespaces() {
-    let served = start_engine().await;
-    assert_eq!(served.call("eth_chainId", json!([])).await["result"], "0x539");
-    assert_eq!(served.call("eth_syncing", json!([])).await["result"], false);
-    let versions = served.call("engine_getClientVersionV1", json!([{}])).await;
+    let fixture = start_engine().await;
+    assert_eq!(fixture.call("eth_chainId", json!([])).await["result"], "0x539");
+    assert_eq!(fixture.call("eth_syncing", json!([])).await["result"], false);
+    let versions = fixture.call("engine_getClientVersionV1", json!([{}])).await;
     assert_eq!(versions["result"][0]["name"], "BlockRaFT");
-    // And the public port does not serve it.
-    let refused = served.node.client.refusal("engine_exchangeCapabilities", json!([[]])).await;
+    // The public port does not serve the Engine API.
+    let refused = fixture.node.client.refusal("engine_exchangeCapabilities", json!([[]])).await;
     assert_eq!(refused.0, -32601);
 }
 
 #[tokio::test]
 async fn registered_engine_methods_match_the_documentation() {
-    let served = start_engine().await;
+    let fixture = start_engine().await;
     let text = include_str!("../../../../rpc-spec/engine.json");
     let document: Value = serde_json::from_str(text).expect("JSON");
     let methods = document["methods"].as_array().expect("methods").iter();
     let documented: Vec<&str> = methods.map(|m| m["name"].as_str().expect("a name")).collect();
-    let names = served.node.running.engine_method_names().expect("it is served");
-    let registered: Vec<&str> = names
-        .iter()
-        .copied()
+    let registered: Vec<&str> = blockraft_rpc::declared_methods()
+        .map(|method| method.name)
         .filter(|name| name.starts_with("engine_") || name.starts_with("reth_"))
         .collect();
     assert_eq!(documented, registered);
-    let capabilities = served.call("engine_exchangeCapabilities", json!([[]])).await;
-    let capable: Vec<&str> = registered
+    let capabilities = fixture.call("engine_exchangeCapabilities", json!([[]])).await;
+    let expected_capabilities: Vec<&str> = registered
         .iter()
         .copied()
         .filter(|name| name.starts_with("engine_") && *name != "engine_exchangeCapabilities")
         .collect();
-    assert_eq!(capabilities["result"], json!(capable));
+    assert_eq!(capabilities["result"], json!(expected_capabilities));
 }
 
-/// A Paris payload, as V1 has it.
 #[tokio::test]
 async fn engine_port_does_not_serve_the_web_ui() {
-    let served = start_engine().await;
-    assert!(served.node.client.get("/").await.body.contains("<title>BlockRaFT</title>"));
+    let fixture = start_engine().await;
+    assert!(fixture.node.client.get("/").await.body.contains("<title>BlockRaFT</title>"));
     let headers = format!("Host: localhost\r\n{}", bearer(NOW));
-    let answer = served.client.send("GET", "/", &headers, "").await;
-    assert_eq!((answer.status, answer.body.as_str()), (200, ""));
+    let response = fixture.client.send("GET", "/", &headers, "").await;
+    assert_eq!((response.status, response.body.as_str()), (200, ""));
 }
 
+/// Returns an empty Paris payload in the format of `engine_newPayloadV1`.
 fn payload() -> Value {
     let header = Header { base_fee_per_gas: Some(7), ..Header::default() };
     let block = alloy_consensus::Block::<alloy_consensus::TxEnvelope>::uncle(header);
@@ -176,40 +175,39 @@ fn payload() -> Value {
 
 #[tokio::test]
 async fn new_payload_validates_block_hash_and_transaction_encoding() {
-    let served = start_engine().await;
-    // The chain of the fixture is at Osaka: V1 has the wrong shape for none, so only its hash
-    // counts.
+    let fixture = start_engine().await;
+    // The fixture's chain is at Osaka, but V1 checks no hardfork, so only the block hash decides.
     let good = payload();
-    let answer = served.call("engine_newPayloadV1", json!([good])).await;
+    let response = fixture.call("engine_newPayloadV1", json!([good])).await;
     let expected =
         json!({"status": "VALID", "latestValidHash": good["blockHash"], "validationError": null});
-    assert_eq!(answer["result"], expected);
+    assert_eq!(response["result"], expected);
 
     let mut other = payload();
     other["gasUsed"] = json!("0x1");
-    let answer = served.call("engine_newPayloadV1", json!([other])).await;
-    assert_eq!(answer["result"]["status"], "INVALID");
-    assert_eq!(answer["result"]["latestValidHash"], Value::Null);
-    let text = answer["result"]["validationError"].as_str().expect("a text");
+    let response = fixture.call("engine_newPayloadV1", json!([other])).await;
+    assert_eq!(response["result"]["status"], "INVALID");
+    assert_eq!(response["result"]["latestValidHash"], Value::Null);
+    let text = response["result"]["validationError"].as_str().expect("a text");
     assert!(text.starts_with("block hash mismatch"), "{text}");
 
     let mut broken = payload();
     broken["transactions"] = json!(["0x02c0", "0x"]);
-    let answer = served.call("engine_newPayloadV1", json!([broken])).await;
-    assert_eq!(answer["result"]["status"], "INVALID");
-    let text = answer["result"]["validationError"].as_str().expect("a text");
+    let response = fixture.call("engine_newPayloadV1", json!([broken])).await;
+    assert_eq!(response["result"]["status"], "INVALID");
+    let text = response["result"]["validationError"].as_str().expect("a text");
     assert!(text.starts_with("invalid transaction 0: "), "{text}");
 }
 
 #[tokio::test]
 async fn engine_error_codes_match_the_specification() {
-    let served = start_engine().await;
+    let fixture = start_engine().await;
     let state = json!({
         "headBlockHash": B256::repeat_byte(1),
         "safeBlockHash": B256::ZERO,
         "finalizedBlockHash": B256::ZERO,
     });
-    let mut early = json!({
+    let mut attributes = json!({
         "timestamp": "0x1", "prevRandao": B256::ZERO,
         "suggestedFeeRecipient": "0x0000000000000000000000000000000000000001",
     });
@@ -225,33 +223,38 @@ async fn engine_error_codes_match_the_specification() {
         ("engine_newPayloadV2", json!([payload()]), -38005, "Unsupported fork"),
         ("engine_newPayloadV1", json!([]), -32602, "missing value"),
         ("engine_forkchoiceUpdatedV3", json!([{}]), -32602, "invalid argument 0"),
-        ("engine_forkchoiceUpdatedV3", json!([state, early]), -38003, "Invalid payload attributes"),
-        ("engine_forkchoiceUpdatedV1", json!([state, early]), -38005, "Unsupported fork"),
+        (
+            "engine_forkchoiceUpdatedV3",
+            json!([state, attributes]),
+            -38003,
+            "Invalid payload attributes",
+        ),
+        ("engine_forkchoiceUpdatedV1", json!([state, attributes]), -38005, "Unsupported fork"),
     ];
     for (method, params, code, text) in rows {
-        let got = served.refusal(method, params).await;
+        let got = fixture.refusal(method, params).await;
         assert!(got.0 == code && got.1.starts_with(text), "{method}: {got:?}");
     }
-    early["withdrawals"] = json!([]);
-    early["parentBeaconBlockRoot"] = json!(B256::ZERO);
-    let answer = served.call("engine_forkchoiceUpdatedV3", json!([state, early])).await;
-    assert_eq!(answer["result"]["payloadStatus"]["status"], "VALID");
+    attributes["withdrawals"] = json!([]);
+    attributes["parentBeaconBlockRoot"] = json!(B256::ZERO);
+    let response = fixture.call("engine_forkchoiceUpdatedV3", json!([state, attributes])).await;
+    assert_eq!(response["result"]["payloadStatus"]["status"], "VALID");
 }
 
 #[tokio::test]
 async fn blob_cell_mask_is_little_endian() {
-    let served = start_engine().await;
-    // Each proof says which cell it belongs to. The pool does not verify them.
+    let fixture = start_engine().await;
+    // The bytes of each proof are the index of its cell. The pool does not verify them.
     let proofs = (0..128).map(Bytes48::repeat_byte).collect();
     let sidecar = BlobTransactionSidecarEip7594::new(vec![Blob::ZERO], vec![Bytes48::ZERO], proofs);
     let hash = sidecar.versioned_hashes().next().expect("one blob");
-    served.node.admit_blobs(sidecar);
+    fixture.node.admit_blobs(sidecar);
     let rows = [
         ("0x01000000000000000000000000000000", vec![0]),
         ("0x80010000000000000000000000000080", vec![7, 8, 127]),
     ];
     for (mask, cells) in rows {
-        let response = served.call("engine_getBlobsV4", json!([[hash], mask])).await;
+        let response = fixture.call("engine_getBlobsV4", json!([[hash], mask])).await;
         let expected: Vec<_> = cells.into_iter().map(Bytes48::repeat_byte).collect();
         assert_eq!(response["result"][0]["proofs"], json!(expected), "{mask}");
     }

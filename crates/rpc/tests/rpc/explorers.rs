@@ -82,14 +82,14 @@ async fn otterscan_finds_blocks_and_accounts() {
 #[tokio::test]
 async fn otterscan_reads_transactions() {
     let node = node().await;
-    // Reverts with 0x2a as its only word.
-    let refusing = node.deploy(0, "0x602a5f5260205ffd");
-    // Pays Bob nine wei out of what it gets.
+    // This contract reverts with the single word 0x2a.
+    let reverting = node.deploy(0, "0x602a5f5260205ffd");
+    // Pays Bob nine wei out of the value that it receives.
     let payer = node.deploy(1, &format!("0x5f5f5f5f600973{}5af100", hex::encode(BOB)));
     let funded = payment(2, payer, 9);
     node.append(std::slice::from_ref(&funded));
     let funded = json!(funded.tx_hash());
-    let failed = call(3, refusing, &[]);
+    let failed = call(3, reverting, &[]);
     node.append(std::slice::from_ref(&failed));
     let client = node.client;
     let output = client.result("ots_getTransactionError", json!([failed.tx_hash()])).await;
@@ -133,15 +133,15 @@ async fn bundled_calls_see_earlier_state_changes() {
         (-32602, "bundles are empty.".to_owned())
     );
 
-    // Before the block's second transaction slot 0 is what the first one left.
+    // Before the block's second transaction, slot 0 has the value that the first one wrote.
     let tracer = json!({"tracer": "prestateTracer"});
-    let place = |index: i64| json!({"blockNumber": "latest", "transactionIndex": index});
+    let state_context = |index: i64| json!({"blockNumber": "latest", "transactionIndex": index});
     let slot = |traces: &Value| {
         let storage = traces[0][0][lower(store)]["storage"].as_object().unwrap();
         storage.values().next().cloned()
     };
     for (index, expected) in [(0, "00"), (1, "11"), (-1, "22")] {
-        let params = json!([[{"transactions": [write]}], place(index), tracer]);
+        let params = json!([[{"transactions": [write]}], state_context(index), tracer]);
         let traces = client.result("debug_traceCallMany", params).await;
         assert_eq!(slot(&traces), Some(json!(format!("0x{}", expected.repeat(32)))), "{index}");
     }
@@ -172,7 +172,7 @@ async fn geth_debug_and_admin_methods_retrace_blocks_and_report_node_info() {
     let error = client.refusal("debug_traceBlock", json!(["0x00"])).await;
     assert!(error.1.starts_with("could not decode block"), "{error:?}");
 
-    // The server of these tests says the number of the block below as root.
+    // The stub backend returns the parent block's number as the state root.
     let roots = client.result("debug_intermediateRoots", json!([block.hash()])).await;
     assert_eq!(roots, json!([format!("{:#066x}", 1), format!("{:#066x}", 1)]));
     let modified = client.result("debug_getModifiedAccountsByNumber", json!(["0x2"])).await;
@@ -188,8 +188,8 @@ async fn geth_debug_and_admin_methods_retrace_blocks_and_report_node_info() {
     assert_eq!(found, expected);
     let config = client.result("debug_chainConfig", json!([])).await;
     assert_eq!(config["chainId"], 1337);
-    let own = client.result("admin_nodeInfo", json!([])).await;
-    assert_eq!(own["protocols"]["eth"]["head"], json!(block.hash()));
+    let node_info = client.result("admin_nodeInfo", json!([])).await;
+    assert_eq!(node_info["protocols"]["eth"]["head"], json!(block.hash()));
     assert_eq!(client.result("admin_peers", json!([])).await.as_array().map(Vec::len), Some(2));
 }
 
@@ -202,14 +202,14 @@ async fn chain_config_includes_a_scheduled_hardfork() {
     node.store.apply(AppliedStep { settings, ..AppliedStep::blank(node.store.applied()) });
     let config = node.client.result("debug_chainConfig", json!([])).await;
     assert_eq!(json!([config["osakaTime"], config["amsterdamTime"]]), json!([0, 900]));
-    let own = node.client.result("admin_nodeInfo", json!([])).await;
-    assert_eq!(own["protocols"]["eth"]["config"], config);
+    let node_info = node.client.result("admin_nodeInfo", json!([])).await;
+    assert_eq!(node_info["protocols"]["eth"]["config"], config);
 }
 
 #[tokio::test]
 async fn address_search_finds_internal_transfers_and_otherwise_needs_no_historical_state() {
     let node = node_with_history(1).await;
-    // Pays Bob nine wei out of what it gets.
+    // Pays Bob nine wei out of the value that it receives.
     let payer = node.deploy(0, &format!("0x5f5f5f5f600973{}5af100", hex::encode(BOB)));
     let created = json!(node.store.block(1).unwrap().unwrap().transactions[0].tx_hash());
     let txs = [transfer(1, 7), payment(2, payer, 9), payment(3, NOBODY, 1)];

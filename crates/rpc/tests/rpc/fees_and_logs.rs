@@ -60,7 +60,7 @@ async fn fee_history_covers_each_block_plus_the_next_base_fee() {
         "reward": [["0x0", "0x0"], ["0x1", "0x1"]],
     });
     assert_eq!(history, expected);
-    // As many as there are; decimal counts are taken too.
+    // A count beyond the chain's length returns all blocks. The count may also be decimal.
     let all = client.result("eth_feeHistory", json!([1024, "latest", null])).await;
     assert_eq!((all["oldestBlock"].clone(), all.get("reward")), (json!("0x0"), None));
     let rows = [
@@ -100,7 +100,7 @@ async fn logs_are_found_by_block_address_and_topic() {
         (json!({"fromBlock": "0x0", "topics": [topic]}), vec!["01", "03", "04"]),
         (json!({"fromBlock": "0x0", "topics": [[other, topic]]}), vec!["01", "03", "04"]),
         (json!({"fromBlock": "0x0", "topics": [null]}), vec!["01", "03", "04"]),
-        // A place for a topic asks for one.
+        // Each position in `topics`, even `null`, requires the log to have a topic there.
         (json!({"fromBlock": "0x0", "topics": [null, null]}), vec![]),
         (json!({"fromBlock": "0x0", "topics": [topic, null]}), vec![]),
         (json!({"fromBlock": "0x0", "topics": [other]}), vec![]),
@@ -182,10 +182,10 @@ async fn filters_return_changes_since_the_last_poll() {
 
 #[tokio::test]
 async fn tip_suggestion_ignores_a_single_outlier() {
-    let driven = |config: &mut RpcConfig| {
+    let with_consensus_client = |config: &mut RpcConfig| {
         config.finality = Some(watch::channel(Default::default()).1);
     };
-    for node in [node().await, node_with(driven).await] {
+    for node in [node().await, node_with(with_consensus_client).await] {
         let tx = TxEip1559 {
             chain_id: node.store.settings().spec().chain_id,
             gas_limit: 21_000,
@@ -207,7 +207,7 @@ async fn small_log_search_is_served_while_the_read_workers_are_busy() {
     let node = node_with(|config| config.read_worker_count = 1).await;
     let store = node.deploy(0, STORE);
     node.append(&[call(1, store, &[1; 32])]);
-    // A read of the pool keeps the only worker for as long as the pool is locked.
+    // A read of the pool occupies the only worker for as long as the pool is locked.
     let (locked, is_locked) = oneshot::channel();
     let (unlock, may_unlock) = oneshot::channel::<()>();
     let pool = node.pool.clone();

@@ -1,4 +1,4 @@
-//! Filters that clients poll, when there is much to tell and when the chain goes back.
+//! Tests polled filters with oversized results and with reorgs.
 
 use crate::fixture::{BOB, Node, STORE, call, costly_call, node, node_with};
 use blockraft_primitives::Finality;
@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use std::time::Duration;
 use tokio::{sync::watch, time::timeout};
 
-/// Logs nothing, again and again, until little gas is left.
+/// Bytecode that emits empty logs in a loop until little gas is left.
 const LOGS: &str = "0x5b5f5fa06150005a115f5700";
 
 async fn poll(node: &Node, id: &Value) -> Vec<Value> {
@@ -35,30 +35,30 @@ async fn oversized_filter_results_continue_in_the_next_poll() {
 
 #[tokio::test]
 async fn filter_reports_a_reorged_block() {
-    let (_said, finality) = watch::channel(Finality::default());
+    let (_finality_sender, finality) = watch::channel(Finality::default());
     let node = node_with(|config| config.finality = Some(finality)).await;
     let store = node.deploy(0, STORE);
     let logs = node.client.result("eth_newFilter", json!([{}])).await;
     let blocks = node.client.result("eth_newBlockFilter", json!([])).await;
     let first = node.append(&[call(1, store, &[5; 32]), call(2, store, &[6; 32])]);
-    let mut told = poll(&node, &logs).await;
-    assert_eq!((told.len(), poll(&node, &blocks).await), (2, vec![json!(first.hash())]));
+    let mut reported = poll(&node, &logs).await;
+    assert_eq!((reported.len(), poll(&node, &blocks).await), (2, vec![json!(first.hash())]));
 
     node.unwind_block();
     let second = node.append(&[call(1, store, &[7; 32])]);
-    told.reverse();
-    for log in &mut told {
+    reported.reverse();
+    for log in &mut reported {
         log["removed"] = json!(true);
     }
-    let news = poll(&node, &logs).await;
-    assert_eq!(news[..2], told);
-    assert_eq!((news.len(), &news[2]["blockHash"]), (3, &json!(second.hash())));
+    let changes = poll(&node, &logs).await;
+    assert_eq!(changes[..2], reported);
+    assert_eq!((changes.len(), &changes[2]["blockHash"]), (3, &json!(second.hash())));
     assert_eq!(poll(&node, &blocks).await, [json!(second.hash())]);
 }
 
 #[tokio::test]
 async fn filter_reports_a_reapplied_block_again() {
-    let (_said, finality) = watch::channel(Finality::default());
+    let (_finality_sender, finality) = watch::channel(Finality::default());
     let node = node_with(|config| config.finality = Some(finality)).await;
     let store = node.deploy(0, STORE);
     let logs = node.client.result("eth_newFilter", json!([{}])).await;
@@ -78,7 +78,7 @@ async fn filter_reports_a_reapplied_block_again() {
 
 #[tokio::test]
 async fn filter_reports_replacements_of_blocks_older_than_itself() {
-    let (_said, finality) = watch::channel(Finality::default());
+    let (_finality_sender, finality) = watch::channel(Finality::default());
     let node = node_with(|config| config.finality = Some(finality)).await;
     let store = node.deploy(0, STORE);
     node.append(&[call(1, store, &[5; 32])]);

@@ -1,4 +1,4 @@
-//! A node without Raft: a store with a few blocks, a pool, and a gateway that admits at once.
+//! A test node without Raft: a store with a few blocks, a pool, and a gateway that admits at once.
 
 use crate::http::Client;
 use alloy_consensus::{
@@ -32,31 +32,32 @@ use tokio::{
     task::JoinSet,
 };
 
-/// The node's wall clock, seconds since 1970.
+/// The test node's fixed wall-clock time, in Unix seconds.
 pub(crate) const NOW: u64 = 4_000_000_000;
 
-/// Returns what it is called with, reverts with it when it begins with a zero byte:
+/// Bytecode that returns its input, or reverts with it if it begins with a zero byte:
 /// `calldatacopy(0,0,size); if calldata[0]==0 revert(0,size) else return(0,size)`.
 pub(crate) const ECHO: &str = "0x365f5f375f3560f81c600f57365ffd5b365ff3";
-/// Stores the caller's word in slot 0 and logs it with topic 0x2a:
+/// Bytecode that stores the first input word in slot 0 and logs it with topic 0x2a:
 /// `sstore(0, calldataload(0)); mstore(0, calldataload(0)); log1(0, 32, 0x2a)`.
 pub(crate) const STORE: &str = "0x5f355f555f355f52602a60205fa100";
-/// Jumps to itself for ever.
+/// Bytecode that loops until it runs out of gas.
 pub(crate) const LOOP: &str = "0x5b5f56";
 
 /// An account that does not exist.
 pub(crate) const NOBODY: Address = address!("0x00000000000000000000000000000000deadbeef");
-/// A transaction whose timelines take until the test releases them: see [`Node::slow_calls`].
+/// A transaction hash for which `blockraft_txTimelines` blocks until the test releases it: see
+/// [`Node::slow_calls`].
 pub(crate) const SLOW: B256 = B256::repeat_byte(0x51);
-/// Receives transfers.
+/// The recipient of the tests' value transfers.
 pub(crate) const BOB: Address = address!("0x70997970C51812dc3A010C7d01b50e0d17dc79C8");
 
-/// The first common development account.
+/// Returns the signer of the first standard development account.
 pub(crate) fn alice() -> PrivateKeySigner {
     "0xac0974bec39a17e36ba4a6b4d238ff944bacb478cbed5efcae784d7bf4f2ff80".parse().expect("a key")
 }
 
-/// A server with its node.
+/// A running RPC server, with handles to the store, pool and channels behind it.
 pub(crate) struct Node {
     pub(crate) client: Client,
     pub(crate) store: Store,
@@ -73,7 +74,7 @@ pub(crate) struct Node {
     datadir: tempfile::TempDir,
 }
 
-/// A node with nothing but the genesis block.
+/// Starts a node that has only the development genesis block.
 pub(crate) async fn node() -> Node {
     node_with(|_| {}).await
 }
@@ -92,14 +93,14 @@ pub(crate) async fn node_of(
     start(genesis, StoreOptions::default(), configure).await
 }
 
-/// Creates a node that keeps the state of `history_blocks` blocks below the head.
+/// Starts a node that retains the state of `history_blocks` blocks below the head.
 pub(crate) async fn node_with_history(history_blocks: u64) -> Node {
     let genesis = ClusterGenesis::from_json(include_str!("../../../../genesis/dev.json"));
     let options = StoreOptions { history_blocks, ..StoreOptions::default() };
     start(&genesis.expect("dev genesis"), options, |_| {}).await
 }
 
-/// Starts a node with these options of its store.
+/// Starts a node on `genesis` with the given store options.
 pub(crate) async fn start(
     genesis: &ClusterGenesis,
     options: StoreOptions,
@@ -121,7 +122,7 @@ async fn serve(
     let (submissions, submitted) = mpsc::channel(64);
     let heads = broadcast::channel(64).0;
     let pending = broadcast::channel(64).0;
-    let (cluster, watched) = watch::channel(cluster_status());
+    let (cluster, status_receiver) = watch::channel(cluster_status());
     let log_index = Arc::new(RwLock::new(1));
 
     let slow_calls = watch::Sender::new(0);
@@ -133,7 +134,7 @@ async fn serve(
         pool.clone(),
         pending.clone(),
         log_index.clone(),
-        watched.clone(),
+        status_receiver.clone(),
     ));
     let context = RpcContext {
         store: store.clone(),
@@ -141,7 +142,7 @@ async fn serve(
         submissions,
         heads: heads.clone(),
         pending: pending.clone(),
-        cluster: watched,
+        cluster: status_receiver,
         backend: Arc::new(Stub {
             store: store.clone(),
             bad_blocks: BadBlocks::default(),
@@ -253,7 +254,7 @@ impl Backend for Stub {
     }
 }
 
-/// Every transaction but that of hash zero has a timeline.
+/// Returns a fixed timeline for every transaction hash except zero.
 fn timeline(hash: B256) -> Option<TxTimeline> {
     (hash != B256::ZERO).then(|| TxTimeline {
         transaction_hash: hash,
@@ -268,7 +269,7 @@ fn timeline(hash: B256) -> Option<TxTimeline> {
     })
 }
 
-/// Two blocks, one of which was shared out.
+/// Returns a fixed cluster report with two blocks, one of which was executed with work sharing.
 pub(crate) fn cluster_report() -> ClusterReport {
     let block = |number: u64| BlockReport { sequence: number, number, ..BlockReport::default() };
     let part = PartReport { node_id: 2, transaction_count: 7, kept_count: None };
@@ -280,18 +281,19 @@ pub(crate) fn cluster_report() -> ClusterReport {
 
 /// Returns the disagreement that every test node reports.
 fn disagreement() -> Disagreement {
-    let answer = |node, byte: u8| DisagreementAnswer { node, outcomes: Bytes::from(vec![byte]) };
+    let member_outcomes =
+        |node, byte: u8| DisagreementAnswer { node, outcomes: Bytes::from(vec![byte]) };
     Disagreement {
         leader: 1,
         term: 4,
         block_number: 3,
         parent_hash: B256::repeat_byte(2),
         transactions: vec![B256::repeat_byte(7)],
-        answers: vec![answer(2, 0xaa), answer(3, 0xbb)],
+        answers: vec![member_outcomes(2, 0xaa), member_outcomes(3, 0xbb)],
     }
 }
 
-/// Starts a second server beside a node's, which must fail.
+/// Tries to start a second RPC server on a node's store, and returns the expected error.
 pub(crate) async fn start_at(node: &Node, config: RpcConfig) -> RpcServerError {
     let context = RpcContext {
         store: node.store.clone(),
@@ -332,6 +334,7 @@ fn cluster_status() -> ClusterStatus {
     }
 }
 
+/// Imitates the gateway: admits each submitted transaction directly into the pool.
 async fn admit_all(
     mut submitted: mpsc::Receiver<Submission>,
     store: Store,
@@ -342,7 +345,7 @@ async fn admit_all(
 ) {
     while let Some(Submission { raw, reply, .. }) = submitted.recv().await {
         let verdicts = raw.iter().map(|raw| {
-            // As the gateway: the same transaction again is the same success.
+            // As in the real gateway, resubmitting a known transaction succeeds.
             let hash = hash_of(raw);
             let in_chain = store.transaction(&hash).expect("a readable store").is_some();
             if in_chain || pool.read().by_hash(&hash).is_some() {
@@ -350,7 +353,7 @@ async fn admit_all(
             }
             let verdict = admit(raw, &store, &pool, &log_index, &cluster);
             if let Ok(tx) = &verdict {
-                let _nobody_listens = pending.send(Arc::from([tx.clone()]));
+                let _may_have_no_receiver = pending.send(Arc::from([tx.clone()]));
             }
             verdict.map(|tx| *tx.tx_hash())
         });
@@ -421,7 +424,7 @@ impl Node {
     /// Appends a block with these transactions, a second after the last one.
     pub(crate) fn append(&self, transactions: &[Transaction]) -> Arc<SealedBlock> {
         let block = self.append_silently(transactions);
-        let _nobody_listens = self.heads.send(HeadChange::Added(block.clone()));
+        let _may_have_no_receiver = self.heads.send(HeadChange::Added(block.clone()));
         block
     }
 
@@ -438,7 +441,7 @@ impl Node {
         let built =
             build_block(&genesis.spec, &view, &head, &attributes, transactions).expect("a block");
         assert_eq!(built.included.len(), transactions.len(), "all fit: {:?}", built.dropped);
-        // Nothing here looks at the root.
+        // No test checks the state root, so any value will do.
         let committed = built.seal(keccak256(head.number.to_be_bytes()));
         let block = committed.block.clone();
         next(&self.log_index);
@@ -452,7 +455,7 @@ impl Node {
         block
     }
 
-    /// Puts a transaction of Alice with these blobs into the pool.
+    /// Puts a transaction from Alice with these blobs into the pool.
     pub(crate) fn admit_blobs(&self, sidecar: BlobTransactionSidecarEip7594) {
         let tx = TxEip4844 {
             chain_id: 1337,
@@ -474,19 +477,19 @@ impl Node {
         admit_decoded(Arc::new(tx), &self.store, &self.pool, &self.log_index).expect("admitted");
     }
 
-    /// Appends blocks as a snapshot brings them: subscribers are told of all at once.
+    /// Appends `count` empty blocks with a single notification, as installing a snapshot does.
     pub(crate) fn jump(&self, count: u64) {
         let from = self.store.head().number;
         (0..count).for_each(|_| drop(self.append_silently(&[])));
-        let _nobody_listens = self.heads.send(HeadChange::Jumped { from, to: from + count });
+        let _may_have_no_receiver = self.heads.send(HeadChange::Jumped { from, to: from + count });
     }
 
     /// Notifies subscribers that a block was unwound.
     pub(crate) fn remove(&self, block: Arc<SealedBlock>) {
-        let _nobody_listens = self.heads.send(HeadChange::Removed([block].into()));
+        let _may_have_no_receiver = self.heads.send(HeadChange::Removed([block].into()));
     }
 
-    /// Takes the last block back, as a consensus client does.
+    /// Unwinds the head block and notifies subscribers, as in a reorg by a consensus client.
     pub(crate) fn unwind_block(&self) {
         let head = self.store.head().number;
         let block = self.store.block(head).expect("a readable store").expect("a block");
@@ -495,7 +498,7 @@ impl Node {
         self.remove(block);
     }
 
-    /// Appends a block with a contract that has this code, and says where.
+    /// Appends a block that deploys this runtime code, and returns the contract's address.
     pub(crate) fn deploy(&self, nonce: u64, code: &str) -> Address {
         let code = hex::decode(code).expect("hex");
         // push1 size, dup1, push1 9, push0, codecopy, push0, return: nine bytes before the code.
@@ -527,22 +530,22 @@ fn transfer_of(wei: u64) -> TxEip1559 {
     }
 }
 
-/// One of Alice's transfers to Bob.
+/// Returns a value transfer from Alice to Bob.
 pub(crate) fn transfer(nonce: u64, wei: u64) -> Transaction {
     sign(TxEip1559 { nonce, ..transfer_of(wei) })
 }
 
-/// One of Alice's payments to a contract.
+/// Returns a value transfer from Alice with enough gas to run the recipient's code.
 pub(crate) fn payment(nonce: u64, to: Address, wei: u64) -> Transaction {
     sign(TxEip1559 { nonce, gas_limit: 200_000, to: TxKind::Call(to), ..transfer_of(wei) })
 }
 
-/// One of Alice's transfers, which offers one wei for gas.
+/// Returns a value transfer from Alice whose fee cap of one wei is below the base fee.
 pub(crate) fn cheap_transfer(nonce: u64) -> Transaction {
     sign(TxEip1559 { nonce, max_fee_per_gas: 1, ..transfer_of(1) })
 }
 
-/// One of Alice's calls.
+/// Returns a transaction from Alice that calls `to` with `input`.
 pub(crate) fn call(nonce: u64, to: Address, input: &[u8]) -> Transaction {
     sign(TxEip1559 {
         nonce,
@@ -553,7 +556,7 @@ pub(crate) fn call(nonce: u64, to: Address, input: &[u8]) -> Transaction {
     })
 }
 
-/// One of Alice's calls that takes much gas.
+/// Returns a transaction from Alice that calls `to` with a gas limit of six million.
 pub(crate) fn costly_call(nonce: u64, to: Address) -> Transaction {
     sign(TxEip1559 { nonce, gas_limit: 6_000_000, to: TxKind::Call(to), ..transfer_of(0) })
 }
@@ -564,7 +567,7 @@ fn sign(tx: TxEip1559) -> Transaction {
     Arc::new(Recovered::new_unchecked(envelope, alice().address()))
 }
 
-/// The transaction as a client sends it.
+/// Returns a transaction's hex encoding, as `eth_sendRawTransaction` takes it.
 pub(crate) fn raw(tx: &Transaction) -> String {
     hex::encode_prefixed(tx.encoded_2718())
 }

@@ -27,7 +27,7 @@ pub(crate) async fn connect(node: &Node) -> TcpStream {
     TcpStream::connect(node.running.local_addr()).await.expect("connect")
 }
 
-/// Makes a WebSocket.
+/// Connects to the node and performs the WebSocket handshake.
 pub(crate) async fn open_socket(node: &Node) -> TcpStream {
     let mut socket = connect(node).await;
     let request = format!("GET / HTTP/1.1\r\n{UPGRADE}\r\n");
@@ -40,16 +40,17 @@ pub(crate) async fn open_socket(node: &Node) -> TcpStream {
     socket
 }
 
-/// Asks over a connection that stays open, and reads the head of the answer.
+/// Sends `eth_chainId` over a connection that stays open, and returns the start of the HTTP
+/// response.
 pub(crate) async fn ask(stream: &mut TcpStream) -> String {
     let length = CHAIN_ID.len();
     let request = format!(
         "POST / HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nContent-Length: {length}\r\n\r\n{CHAIN_ID}"
     );
     stream.write_all(request.as_bytes()).await.expect("send");
-    let mut answer = [0; 1024];
-    let length = stream.read(&mut answer).await.expect("receive");
-    String::from_utf8_lossy(&answer[..length]).into_owned()
+    let mut response = [0; 1024];
+    let length = stream.read(&mut response).await.expect("receive");
+    String::from_utf8_lossy(&response[..length]).into_owned()
 }
 
 #[tokio::test]
@@ -71,7 +72,7 @@ async fn idle_connections_are_evicted_for_new_ones() {
 #[tokio::test]
 async fn oversized_request_receives_a_readable_error() {
     let node = node().await;
-    // Known to be too long from its head, or only once too much has come.
+    // The server detects the excess either from `Content-Length`, or only while reading the chunks.
     let body = format!("[{}]", " ".repeat(6 << 20));
     let length = body.len();
     let chunked = format!("{length:x}\r\n{body}\r\n0\r\n\r\n");
@@ -82,20 +83,23 @@ async fn oversized_request_receives_a_readable_error() {
         let head = format!(
             "POST / HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n{header}\r\n\r\n"
         );
-        let answer = node.client.exchange(&(head + body)).await;
-        assert_eq!((answer.status, answer.json()["error"]["code"].as_i64()), (413, Some(-32007)));
-        assert_eq!(answer.header("connection"), Some("close"));
+        let response = node.client.exchange(&(head + body)).await;
+        assert_eq!(
+            (response.status, response.json()["error"]["code"].as_i64()),
+            (413, Some(-32007))
+        );
+        assert_eq!(response.header("connection"), Some("close"));
     }
 }
 
 #[tokio::test]
 async fn abandoned_filters_are_evicted_for_new_ones() {
     let node = node().await;
-    let new = || node.client.result("eth_newBlockFilter", json!([]));
-    let polled = new().await;
-    let forgotten = new().await;
+    let new_filter = || node.client.result("eth_newBlockFilter", json!([]));
+    let polled = new_filter().await;
+    let forgotten = new_filter().await;
     for count in 0..RPC_FILTER_COUNT_MAX {
-        new().await;
+        new_filter().await;
         if count % 100 == 0 {
             node.client.result("eth_getFilterChanges", json!([polled])).await;
         }
@@ -124,7 +128,7 @@ async fn stopping_node_reports_shutdown_then_closes_websockets() {
     let node = node().await;
     let mut socket = open_socket(&node).await;
     let drain = node.running.drain(Drain::For(Duration::from_millis(200)));
-    let during = async {
+    let during_drain = async {
         let ready = node.client.get("/readyz").await;
         assert_eq!(
             (ready.status, &ready.json()["reasons"]),
@@ -133,10 +137,10 @@ async fn stopping_node_reports_shutdown_then_closes_websockets() {
         // Other requests are still served, with `connection: close` so that load balancers do not
         // reuse the connection.
         let mut stream = connect(&node).await;
-        let answer = ask(&mut stream).await;
-        assert!(answer.starts_with("HTTP/1.1 200") && answer.contains("connection: close"));
+        let response = ask(&mut stream).await;
+        assert!(response.starts_with("HTTP/1.1 200") && response.contains("connection: close"));
     };
-    tokio::join!(drain, during);
+    tokio::join!(drain, during_drain);
     // A close frame of two bytes: 1012, service restart.
     let mut frame = [0; 4];
     socket.read_exact(&mut frame).await.expect("a frame");
@@ -147,9 +151,9 @@ async fn stopping_node_reports_shutdown_then_closes_websockets() {
 
 #[tokio::test]
 async fn https_is_served_with_a_certificate() {
-    let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).expect("made");
-    let chain = made.cert.pem().into_bytes();
-    let key = made.signing_key.serialize_pem().into_bytes();
+    let certified_key = rcgen::generate_simple_self_signed(["localhost".to_owned()]).expect("made");
+    let chain = certified_key.cert.pem().into_bytes();
+    let key = certified_key.signing_key.serialize_pem().into_bytes();
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(&chain).expect("PEM")).expect("a certificate");
     let certificate = Certificate { chain, key };
@@ -167,9 +171,12 @@ async fn https_is_served_with_a_certificate() {
     let mut stream = stream.expect("the certificate is good");
     let request = "GET /livez HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
     stream.write_all(request.as_bytes()).await.expect("send");
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.expect("receive");
-    assert!(answer.starts_with("HTTP/1.1 200") && answer.ends_with(r#"{"live":true}"#), "{answer}");
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.expect("receive");
+    assert!(
+        response.starts_with("HTTP/1.1 200") && response.ends_with(r#"{"live":true}"#),
+        "{response}"
+    );
 }
 
 #[tokio::test]
@@ -177,18 +184,18 @@ async fn websockets_support_batches_and_every_id_type() {
     let node = node().await;
     let mut socket = open_socket(&node).await;
     let batch = r#"[{"jsonrpc":"2.0","id":-0.5,"method":"eth_chainId"},{"jsonrpc":"2.0","id":{},"method":"a"}]"#;
-    // With a mask of zeros the payload is as it is.
+    // A mask of zeros leaves the payload unchanged.
     let mut frame = vec![0x81, 0x80 | batch.len() as u8, 0, 0, 0, 0];
     frame.extend(batch.as_bytes());
     socket.write_all(&frame).await.expect("send");
     let mut bytes = [0; 1024];
     let length = socket.read(&mut bytes).await.expect("receive");
     assert_eq!(bytes[..2], [0x81, 126]);
-    let answer: Value = serde_json::from_slice(&bytes[4..length]).expect("JSON");
+    let response: Value = serde_json::from_slice(&bytes[4..length]).expect("JSON");
     let invalid = json!({"code": -32600, "message": "invalid request"});
     let expected = json!([
         {"jsonrpc": "2.0", "id": -0.5, "result": "0x539"},
         {"jsonrpc": "2.0", "id": null, "error": invalid},
     ]);
-    assert_eq!(answer, expected);
+    assert_eq!(response, expected);
 }

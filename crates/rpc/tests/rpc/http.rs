@@ -1,4 +1,4 @@
-//! As much HTTP as the tests need, so that they see status, headers and body as they are.
+//! A minimal HTTP client, which lets the tests see a response's exact status, headers and body.
 
 use serde_json::{Value, json};
 use std::net::SocketAddr;
@@ -7,13 +7,13 @@ use tokio::{
     net::TcpStream,
 };
 
-/// Asks one server.
+/// An HTTP and JSON-RPC client of one server. It opens a new connection for each request.
 #[derive(Clone, Copy)]
 pub(crate) struct Client {
     pub(crate) addr: SocketAddr,
 }
 
-/// An answer.
+/// An HTTP response: its status code, raw head and body.
 pub(crate) struct Answer {
     pub(crate) status: u16,
     pub(crate) head: String,
@@ -25,7 +25,7 @@ impl Answer {
         serde_json::from_str(&self.body).unwrap_or_else(|_| panic!("JSON: {}", self.body))
     }
 
-    /// The value of a header; names in lower case.
+    /// Returns the value of a header. Names are compared case-insensitively.
     pub(crate) fn header(&self, name: &str) -> Option<&str> {
         let lines = self.head.lines().filter_map(|line| line.split_once(": "));
         lines.filter(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value).next()
@@ -37,7 +37,7 @@ impl Client {
         Self { addr }
     }
 
-    /// A request with exactly these headers beside those that HTTP needs.
+    /// Sends a request with only these headers, `Content-Length` and `Connection: close`.
     pub(crate) async fn send(&self, method: &str, path: &str, headers: &str, body: &str) -> Answer {
         let length = body.len();
         let headers = format!("{headers}Content-Length: {length}\r\n");
@@ -47,14 +47,14 @@ impl Client {
         .await
     }
 
-    /// Sends these bytes and reads until the server closes.
+    /// Sends a raw HTTP request, and reads the response until the server closes the connection.
     pub(crate) async fn exchange(&self, request: &str) -> Answer {
         let mut stream = TcpStream::connect(self.addr).await.expect("connect");
         stream.write_all(request.as_bytes()).await.expect("send");
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer).await.expect("receive");
-        let answer = String::from_utf8(answer).expect("text");
-        let (head, body) = answer.split_once("\r\n\r\n").expect("a head and a body");
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response).await.expect("receive");
+        let response = String::from_utf8(response).expect("text");
+        let (head, body) = response.split_once("\r\n\r\n").expect("a head and a body");
         let status = head.split(' ').nth(1).and_then(|code| code.parse().ok()).expect("a status");
         Answer { status, head: head.to_owned(), body: body.to_owned() }
     }
@@ -68,31 +68,32 @@ impl Client {
         self.send("POST", "/", headers, body).await
     }
 
-    /// A call's whole answer.
+    /// Calls a method, and returns the JSON-RPC response after checking and removing `jsonrpc` and
+    /// `id`.
     pub(crate) async fn call(&self, method: &str, params: Value) -> Value {
         let request = json!({"jsonrpc": "2.0", "id": 1, "method": method, "params": params});
-        let answer = self.post(&request.to_string()).await;
-        assert_eq!(answer.status, 200, "{}", answer.body);
-        let mut answer = answer.json();
-        let fields = answer.as_object_mut().expect("an object");
+        let response = self.post(&request.to_string()).await;
+        assert_eq!(response.status, 200, "{}", response.body);
+        let mut response = response.json();
+        let fields = response.as_object_mut().expect("an object");
         assert_eq!(fields.remove("jsonrpc"), Some(json!("2.0")));
         assert_eq!(fields.remove("id"), Some(json!(1)));
-        answer
+        response
     }
 
-    /// A call's result.
+    /// Calls a method that must succeed, and returns its result.
     pub(crate) async fn result(&self, method: &str, params: Value) -> Value {
-        let answer = self.call(method, params).await;
-        answer.get("result").unwrap_or_else(|| panic!("{method}: {answer}")).clone()
+        let response = self.call(method, params).await;
+        response.get("result").unwrap_or_else(|| panic!("{method}: {response}")).clone()
     }
 
-    /// A call's error.
+    /// Calls a method that must fail, and returns its error object.
     pub(crate) async fn error(&self, method: &str, params: Value) -> Value {
-        let answer = self.call(method, params).await;
-        answer.get("error").unwrap_or_else(|| panic!("{method}: {answer}")).clone()
+        let response = self.call(method, params).await;
+        response.get("error").unwrap_or_else(|| panic!("{method}: {response}")).clone()
     }
 
-    /// A call's error, code and text alone.
+    /// Calls a method that must fail, and returns its error code and message.
     pub(crate) async fn refusal(&self, method: &str, params: Value) -> (i64, String) {
         let error = self.error(method, params).await;
         let text = error["message"].as_str().expect("a message").to_owned();

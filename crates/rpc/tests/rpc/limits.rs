@@ -1,5 +1,5 @@
-//! The limits of time on a connection, of a WebSocket's messages, reads and subscriptions, and of
-//! responses about one block.
+//! Tests connection timeouts, the limits on a WebSocket's messages, reads and subscriptions, and
+//! the size limits of responses about one block.
 
 use crate::{
     fixture::{Node, SLOW, costly_call, node, node_with},
@@ -17,9 +17,10 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-/// Stands in for a limit of seconds or minutes.
+/// The timeout that the tests configure in place of defaults of seconds or minutes.
 const SHORT: Duration = Duration::from_millis(200);
-/// Far below the default limits, and far above [`SHORT`].
+/// The maximum time that a test waits. It is far below the default timeouts, and far above
+/// [`SHORT`].
 const DEADLINE: Duration = Duration::from_secs(20);
 const POST: &str = "POST / HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n";
 
@@ -39,7 +40,7 @@ async fn wait_for_slow_calls(node: &Node, count: usize) {
         .expect("open");
 }
 
-/// The header of a text frame. With a mask of zeros the payload follows as it is.
+/// Returns the header of a WebSocket text frame. Its mask of zeros leaves the payload unchanged.
 fn frame_header(length: usize) -> Vec<u8> {
     [&[0x81, 0xff][..], &(length as u64).to_be_bytes(), &[0; 4]].concat()
 }
@@ -68,11 +69,11 @@ async fn receive(socket: &mut TcpStream) -> Value {
 #[tokio::test]
 async fn an_idle_connection_is_closed() {
     let node = node_with(|config| config.timeouts.idle = SHORT).await;
-    let started = Instant::now();
+    let started_at = Instant::now();
     let mut stream = connect(&node).await;
     assert!(ask(&mut stream).await.starts_with("HTTP/1.1 200"));
     assert_eq!(timeout(DEADLINE, stream.read(&mut [0])).await.expect("closed").ok(), Some(0));
-    assert!(started.elapsed() >= SHORT);
+    assert!(started_at.elapsed() >= SHORT);
 }
 
 #[tokio::test]
@@ -106,8 +107,9 @@ async fn timed_out_batch_returns_its_completed_results() {
     let node = node_with(|config| config.timeouts.batch = SHORT).await;
     let chain_id = |id| call(id, "eth_chainId", &json!([]));
     let batch = json!([chain_id(1), slow_call(2), chain_id(3)]).to_string();
-    let late = |id| json!({"jsonrpc": "2.0", "id": id, "error": {"code": -32002, "message": "request timed out"}});
-    let expected = json!([{"jsonrpc": "2.0", "id": 1, "result": "0x539"}, late(2), late(3)]);
+    let timed_out = |id| json!({"jsonrpc": "2.0", "id": id, "error": {"code": -32002, "message": "request timed out"}});
+    let expected =
+        json!([{"jsonrpc": "2.0", "id": 1, "result": "0x539"}, timed_out(2), timed_out(3)]);
     assert_eq!(timeout(DEADLINE, node.client.post(&batch)).await.expect("ended").json(), expected);
 }
 
@@ -136,7 +138,7 @@ async fn websocket_concurrency_limit_applies_only_to_reads() {
     let node = node().await;
     let mut socket = open_socket(&node).await;
     let read = call(1, "eth_getBlockByNumber", &json!(["0x0"]));
-    // A message keeps its turn until its response is queued.
+    // A message holds its read permit until its response is queued.
     for _ in 0..RPC_SOCKET_READ_COUNT_MAX {
         send(&mut socket, &json!([read, slow_call(2)])).await;
     }
@@ -180,11 +182,12 @@ async fn a_message_that_is_too_long_closes_its_websocket_with_the_reason() {
     socket.write_all(&frame_header(RPC_REQUEST_BYTES_MAX as usize + 1)).await.expect("send");
     let error = json!({"code": -32007, "message": "request is too big: more than 5242880 bytes"});
     assert_eq!(receive(&mut socket).await["error"], error);
-    // 1009, although a call is still running.
+    // The socket closes with code 1009, although a call is still running.
     assert_eq!(receive_payload(&mut socket).await, b"\x03\xf1a message of more than 5242880 bytes");
 }
 
-/// Emits as many empty logs as its gas allows: `do { log0(0, 0) } while (gas > 1024)`.
+/// Bytecode that emits as many empty logs as its gas allows:
+/// `do { log0(0, 0) } while (gas > 1024)`.
 const EMITTER: &str = "0x5b5f5fa06104005a115f5700";
 
 #[tokio::test]

@@ -1,5 +1,5 @@
-//! The server over a real store, by HTTP and WebSocket: what clients see, byte for byte where it
-//! matters.
+//! Tests the RPC server on a real store, over HTTP and WebSocket. Responses are compared byte for
+//! byte where that matters.
 
 mod blocks;
 mod calls;

@@ -19,13 +19,13 @@ use rand::{Rng, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, sync::Arc};
 
-/// Mixes the caller into the slot that word 0 names, so the order of calls matters. Then logs the
-/// input with the caller and word 0 as topics, and calls `0xdead`.
+/// Bytecode that mixes the caller into the slot given by input word 0, so the order of calls
+/// matters. It then logs the input with the caller and word 0 as topics, and calls `0xdead`.
 const MIXER: &str = "5f355460030233015f3555365f5f375f3533365fa25f5f5f5f5f61dead5af100";
 const CAROL: Address = address!("0x3C44CdDdB6a900fa2b585dd299e03d12FA4293BC");
 const GWEI: u128 = 1_000_000_000;
 
-/// Generates transactions and queries.
+/// Generates random transactions and queries from a seed.
 struct Generator {
     rng: SmallRng,
     alice: Address,
@@ -34,7 +34,8 @@ struct Generator {
     nonces: BTreeMap<Address, u64>,
 }
 
-/// A block, with the responses of the methods that convert or replay it as a whole.
+/// A block with the responses of the whole-block methods, from which the expected results of other
+/// queries are derived.
 struct Expected {
     block: Arc<SealedBlock>,
     transactions: Value,
@@ -96,22 +97,25 @@ impl Generator {
         let mut tx = self.call(nonce, to, input_len);
         match self.rng.random_range(0..8) {
             0 => {
-                // One sets slot 1 and deploys the mixer; the other destroys itself at once.
+                // One init code sets slot 1 and deploys the mixer; the other self-destructs at
+                // once.
                 let init =
                     self.pick(&[format!("60076001557f{MIXER}5f5260205ff3"), "33ff".to_owned()]);
-                (tx.to, tx.input) = (TxKind::Create, hex::decode(init).expect("hex").into());
+                tx.to = TxKind::Create;
+                tx.input = hex::decode(init).expect("hex").into();
                 self.contracts.push(sender.create(nonce));
             }
             1 => {
                 let address = self.pick(&[self.contracts[0], Address::ZERO]);
-                let grant = Authorization {
+                let authorization = Authorization {
                     chain_id: U256::ZERO,
                     address,
                     nonce: self.take_nonce(node, self.alice),
                 };
-                let signature = alice().sign_hash_sync(&grant.signature_hash()).expect("signs");
+                let signature =
+                    alice().sign_hash_sync(&authorization.signature_hash()).expect("signs");
                 let TxEip1559 { chain_id, gas_limit, max_fee_per_gas, value, .. } = tx;
-                let authorization_list = vec![grant.into_signed(signature)];
+                let authorization_list = vec![authorization.into_signed(signature)];
                 let tx = TxEip7702 {
                     chain_id,
                     nonce,
@@ -192,7 +196,7 @@ impl Expected {
         let matches = |log: &&Value| {
             let mut topics = items(&filter["topics"]).iter().enumerate();
             allows(&filter["address"], &log["address"])
-                && topics.all(|(at, list)| allows(list, &log["topics"][at]))
+                && topics.all(|(index, list)| allows(list, &log["topics"][index]))
         };
         logs.filter(matches).cloned().collect()
     }
@@ -200,10 +204,14 @@ impl Expected {
     /// Returns the lowest tip that, with all lower ones, pays for a percentile of the gas.
     fn reward(&self, percentile: u64) -> U128 {
         let block = &self.block;
-        let tip = |at: usize| block.transactions[at].max_priority_fee_per_gas().unwrap_or(0);
+        let tip = |index: usize| block.transactions[index].max_priority_fee_per_gas().unwrap_or(0);
         let all = || 0..block.transactions.len();
-        let gas_up_to =
-            |most| all().filter(|at| tip(*at) <= most).map(|at| block.gas_used_by(at)).sum::<u64>();
+        let gas_up_to = |tip_max| {
+            all()
+                .filter(|index| tip(*index) <= tip_max)
+                .map(|index| block.gas_used_by(index))
+                .sum::<u64>()
+        };
         let enough = all()
             .map(tip)
             .filter(|tip| gas_up_to(*tip) >= block.header.gas_used * percentile / 100);
@@ -268,7 +276,8 @@ async fn check_range(node: &Node, generator: &mut Generator, blocks: &[Expected]
     let mut by_hash = filter.clone();
     by_hash["blockHash"] = json!(first.block.hash());
     assert_eq!(client.result("eth_getLogs", json!([by_hash])).await, json!(first.logs(&filter)));
-    (filter["fromBlock"], filter["toBlock"]) = (json!(first.id()), json!(last.id()));
+    filter["fromBlock"] = json!(first.id());
+    filter["toBlock"] = json!(last.id());
     let logs: Value = blocks.iter().flat_map(|it| it.logs(&filter)).collect();
     assert_eq!(client.result("eth_getLogs", json!([filter])).await, logs);
 
@@ -276,7 +285,8 @@ async fn check_range(node: &Node, generator: &mut Generator, blocks: &[Expected]
     let history = client
         .result("eth_feeHistory", json!([U64::from(blocks.len()), last.id(), percentiles]))
         .await;
-    let rewards: Vec<_> = blocks.iter().map(|it| percentiles.map(|at| it.reward(at))).collect();
+    let rewards: Vec<_> =
+        blocks.iter().map(|it| percentiles.map(|percentile| it.reward(percentile))).collect();
     assert_eq!(history["reward"], json!(rewards));
 
     if first.block.number() > node.store.oldest_state() {
@@ -317,9 +327,9 @@ async fn rpc_reads_match_the_model_across_sealing_pruning_reverts_and_restarts()
             0 => node = node.restart(options).await,
             1 | 2 => while node.store.maintain_blocks(Sealing::All).unwrap() {},
             3 if node.store.head_number() > node.store.oldest_state() + 3 => {
-                for gone in chain.split_off(chain.len() - 2).iter().rev() {
+                for unwound in chain.split_off(chain.len() - 2).iter().rev() {
                     node.unwind_block();
-                    for tx in &gone.block.transactions {
+                    for tx in &unwound.block.transactions {
                         assert_eq!(
                             node.client
                                 .result("eth_getTransactionReceipt", json!([tx.tx_hash()]))
@@ -331,19 +341,19 @@ async fn rpc_reads_match_the_model_across_sealing_pruning_reverts_and_restarts()
             }
             _ => {}
         }
-        let (pruned, kept) =
+        let (pruned, retained) =
             chain.split_at(node.store.first_block().unwrap().saturating_sub(1) as usize);
         if let Some(pruned) = pruned.last() {
             node.client
                 .refusal("eth_getTransactionByBlockNumberAndIndex", json!([pruned.id(), "0x0"]))
                 .await;
         }
-        for from in [generator.rng.random_range(0..kept.len()), kept.len() - 1] {
-            let to = generator.rng.random_range(from..kept.len());
-            check_range(&node, &mut generator, &kept[from..=to]).await;
+        for from in [generator.rng.random_range(0..retained.len()), retained.len() - 1] {
+            let to = generator.rng.random_range(from..retained.len());
+            check_range(&node, &mut generator, &retained[from..=to]).await;
             for _ in 0..3 {
-                let index = generator.rng.random_range(0..=kept[from].block.transactions.len());
-                check_transaction(&node, &kept[from], index).await;
+                let index = generator.rng.random_range(0..=retained[from].block.transactions.len());
+                check_transaction(&node, &retained[from], index).await;
             }
         }
     }
@@ -392,7 +402,7 @@ async fn incremental_pending_state_matches_a_fresh_build() {
         ..BlockAttributes::default()
     };
     let state = node.store.view(head.number).unwrap();
-    let mut left_out = 0;
+    let mut skipped_count = 0;
     for round in 0.. {
         for _ in 0..generator.pick(&[1, 1, 3]) {
             let sender = generator.pick(&senders);
@@ -403,7 +413,8 @@ async fn incremental_pending_state_matches_a_fresh_build() {
             let mut tx = generator.call(nonce, mixer, 32);
             tx.max_fee_per_gas *= tx.max_priority_fee_per_gas;
             if round > 40 && generator.rng.random() {
-                (tx.to, tx.gas_limit) = (burner.into(), (gas_limit / 9).min(1 << 24));
+                tx.to = burner.into();
+                tx.gas_limit = (gas_limit / 9).min(1 << 24);
             }
             let _may_be_underpriced =
                 node.admit(sent_by(sender, tx.into_signed(Signature::test_signature())));
@@ -434,8 +445,8 @@ async fn incremental_pending_state_matches_a_fresh_build() {
                 .await;
             assert_eq!(count, json!(U64::from(built.transactions.len())));
         }
-        left_out += built.skipped.len();
-        if left_out > 100 {
+        skipped_count += built.skipped.len();
+        if skipped_count > 100 {
             break;
         }
     }

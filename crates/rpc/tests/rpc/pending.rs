@@ -4,7 +4,7 @@ use crate::fixture::{BOB, NOBODY, NOW, STORE, call, cheap_transfer, node, paymen
 use alloy_primitives::{B256, U64};
 use serde_json::json;
 
-/// Returns the block's number and time.
+/// Bytecode that returns the block's number and timestamp.
 const CLOCK: &str = "0x435f524260205260405ff3";
 
 #[tokio::test]

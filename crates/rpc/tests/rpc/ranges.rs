@@ -1,11 +1,11 @@
-//! The state page by page, and at a transaction inside a block.
+//! Tests paginated state queries, and queries of the state before a transaction inside a block.
 
 use crate::fixture::{call, node};
 use alloy_primitives::{B256, keccak256};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use serde_json::{Value, json};
 
-/// `sstore(calldataload(0), calldataload(32))`.
+/// Bytecode that writes a slot: `sstore(calldataload(0), calldataload(32))`.
 const SET: &str = "0x6020355f355500";
 
 fn word(byte: u8) -> B256 {
@@ -22,7 +22,7 @@ async fn storage_range_returns_the_state_before_a_transaction() {
     let store = node.deploy(0, SET);
     node.append(&[call(1, store, &set(1, 7))]);
     let block = node.append(&[call(2, store, &set(2, 8)), call(3, store, &set(1, 0))]);
-    // In the order of their hashes slot 2 is the first.
+    // Slots are ordered by their hashes, so slot 2 comes first.
     let one = keccak256(word(1));
     let two = keccak256(word(2));
     let page = |slot: u8, value: u8, next: Option<B256>| {

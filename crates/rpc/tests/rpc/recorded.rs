@@ -1,10 +1,10 @@
-//! Responses to good and malformed requests are, byte for byte, those that release 86d84a7 gave on
-//! the development genesis.
+//! Tests that the responses to valid and malformed requests are, byte for byte, those that release
+//! 86d84a7 gave on the development genesis.
 
 use crate::fixture::node;
 
-/// Pairs of lines: `>> request` and `<< response`. A deliberate change of a response changes its
-/// line.
+/// The recorded exchanges, as pairs of lines: `>> request` and `<< response`. When a response
+/// changes deliberately, update its line.
 const RECORDED: &str = include_str!("../../testdata/responses.txt");
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! `eth_simulateV1` where geth's results follow from how geth works.
+//! Tests that `eth_simulateV1` reproduces results that follow from geth's implementation details.
 
 use crate::fixture::{BOB, NOBODY, node};
 use alloy_primitives::Address;

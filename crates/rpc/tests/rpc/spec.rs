@@ -12,7 +12,7 @@ async fn registered_rpc_methods_match_the_specification() {
     let methods = document["methods"].as_array().unwrap().iter();
     let documented: Vec<&str> = methods.map(|method| method["name"].as_str().unwrap()).collect();
     let registered: Vec<&str> = node.running.method_names().iter().copied().collect();
-    // Both sorted, so a method has one place, and none is there twice.
+    // Both lists are sorted, so equality also checks the document's order and rules out duplicates.
     assert_eq!(documented, registered);
 }
 

@@ -1,4 +1,4 @@
-//! Reads of the state at a block.
+//! Tests the methods that read the state at a given block.
 
 use crate::fixture::{BOB, NOBODY, STORE, alice, call, node, node_with_history, transfer};
 use serde_json::{Value, json};
@@ -121,7 +121,7 @@ async fn get_proof_returns_the_backend_proof() {
         "codeHash": "0xc5d2460186f7233c927e7db2dcc703c0e500b653ca82273b7bfad8045d85a470",
         "storageHash": "0x0202020202020202020202020202020202020202020202020202020202020202",
         "accountProof": [format!("{BOB:#x}")],
-        // A short key comes back as a number, a full one as it is: geth's way.
+        // As in geth, a short key is returned as a quantity, and a 32-byte key unchanged.
         "storageProof": [
             {"key": "0x0", "value": "0x0", "proof": []},
             {"key": full, "value": "0x3", "proof": []},

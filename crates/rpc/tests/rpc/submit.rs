@@ -1,4 +1,4 @@
-//! Sending transactions.
+//! Tests transaction submission and the `txpool_*` methods.
 
 use crate::fixture::{Node, node, raw, transfer};
 use serde_json::{Value, json};
@@ -12,13 +12,13 @@ async fn resubmitted_transaction_returns_the_same_hash() {
     let node = node().await;
     let tx = transfer(0, 1);
     assert_eq!(send(&node, 0).await, json!(tx.tx_hash()));
-    // In the pool.
+    // Resubmit the transaction while it is in the pool.
     assert_eq!(send(&node, 0).await, json!(tx.tx_hash()));
     node.append(std::slice::from_ref(&tx));
     *node.pool.write() = blockraft_txpool::Pool::new();
-    // In a block.
+    // Resubmit it after a block has included it.
     assert_eq!(send(&node, 0).await, json!(tx.tx_hash()));
-    // Another one with the same nonce is what it is.
+    // A different transaction with the same nonce is refused.
     let refusal =
         node.client.refusal("eth_sendRawTransaction", json!([raw(&transfer(0, 2))])).await;
     assert_eq!(refusal, (-32000, "nonce too low: next nonce 1, tx nonce 0".to_owned()));
@@ -61,7 +61,7 @@ async fn a_synchronous_send_waits_for_the_receipt() {
     let node = node().await;
     let tx = transfer(0, 1);
     let wait = async {
-        // A hex timeout is taken as well as a plain one.
+        // The timeout may be hexadecimal as well as decimal.
         node.client.result("eth_sendRawTransactionSync", json!([raw(&tx), "0x2710"])).await
     };
     let include = async {
@@ -75,7 +75,7 @@ async fn a_synchronous_send_waits_for_the_receipt() {
     let same = node.client.result("eth_getTransactionReceipt", json!([tx.tx_hash()])).await;
     assert_eq!(receipt, same);
     assert_eq!(receipt["blockNumber"], "0x2");
-    // Sent again when it is in a block, it answers at once.
+    // Resending an included transaction returns its receipt at once.
     let again = node.client.result("eth_sendRawTransactionSync", json!([raw(&tx)])).await;
     assert_eq!(again, receipt);
 }
@@ -135,14 +135,14 @@ async fn each_batched_transaction_gets_its_own_result() {
         json!([raw(&transfer(0, 1))]),
     ];
     let batch: Vec<Value> = params.iter().zip(0..).map(|(p, id)| call(id, p.clone())).collect();
-    let answer = node.client.post(&Value::from(batch).to_string()).await.json();
+    let response = node.client.post(&Value::from(batch).to_string()).await.json();
     for (id, params) in params.iter().enumerate() {
-        // As if it had been sent alone.
+        // Each response equals the one that the request gets outside a batch.
         let body = call(id as u64, params.clone()).to_string();
-        assert_eq!(answer[id], node.client.post(&body).await.json(), "{params}");
+        assert_eq!(response[id], node.client.post(&body).await.json(), "{params}");
     }
-    assert_eq!(answer[0]["result"], json!(transfer(0, 1).tx_hash()));
-    assert_eq!(answer[1]["error"]["code"], -32602);
+    assert_eq!(response[0]["result"], json!(transfer(0, 1).tx_hash()));
+    assert_eq!(response[1]["error"]["code"], -32602);
     assert_eq!(node.pool.read().len(), 2);
 }
 
@@ -160,10 +160,10 @@ async fn batched_transaction_responses_keep_request_order() {
     batch.push(json!({
         "jsonrpc": "2.0", "id": 40, "method": "eth_getTransactionCount", "params": [sender, "pending"],
     }));
-    let answer = node.client.post(&Value::from(batch).to_string()).await.json();
+    let response = node.client.post(&Value::from(batch).to_string()).await.json();
     let hash = |id: u64| json!({"jsonrpc": "2.0", "id": id, "result": transfer(id, 1).tx_hash()});
     let mut expected: Vec<Value> = (0..40).map(hash).collect();
     // A read after the writes sees them.
     expected.push(json!({"jsonrpc": "2.0", "id": 40, "result": "0x28"}));
-    assert_eq!(answer, Value::from(expected));
+    assert_eq!(response, Value::from(expected));
 }

@@ -1,4 +1,4 @@
-//! Notifications over WebSocket.
+//! Tests `eth_subscribe` and its notifications over WebSocket.
 
 use crate::fixture::{Node, STORE, call, node, raw, transfer};
 use blockraft_api::SyncRange;
@@ -95,7 +95,7 @@ async fn subscription_closes_when_too_many_blocks_arrive_at_once() {
     let mut heads = subscribe(&client, vec![json!("newHeads")]).await;
     node.jump(RPC_MISSED_BLOCK_COUNT_MAX + 1);
     assert!(
-        heads.next().await.is_none_or(|told| told.is_err()),
+        heads.next().await.is_none_or(|notification| notification.is_err()),
         "the client learns that it misses blocks"
     );
 }
@@ -126,8 +126,8 @@ async fn pending_subscription_delivers_hashes_or_full_transactions() {
     let hash: Value =
         client.request("eth_sendRawTransaction", rpc_params![raw(&tx)]).await.expect("sent");
     assert_eq!(next(&mut hashes).await, hash);
-    let shown = node.client.result("eth_getTransactionByHash", json!([hash])).await;
-    assert_eq!(next(&mut whole).await, shown);
+    let expected = node.client.result("eth_getTransactionByHash", json!([hash])).await;
+    assert_eq!(next(&mut whole).await, expected);
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! Transactions run again under tracers.
+//! Tests the `debug_trace*` and `trace_*` methods, which re-execute transactions under tracers.
 
 use crate::fixture::{BOB, LOOP, NOBODY, STORE, alice, call, node, raw, transfer};
 use alloy_primitives::hex;
@@ -12,7 +12,7 @@ fn lower(address: impl std::fmt::Display) -> String {
 async fn transaction_trace_reproduces_the_original_execution() {
     let node = node().await;
     let store = node.deploy(0, STORE);
-    // The second one finds what the first one left.
+    // The second transaction sees the slot that the first one wrote.
     let txs = [call(1, store, &[0x11; 32]), call(2, store, &[0x11; 32])];
     let block = node.append(&txs);
     let client = node.client;
@@ -67,12 +67,12 @@ async fn untraceable_requests_return_an_explanatory_error() {
     node.append(&[transfer(1, 1)]);
     let client = node.client;
     let unknown = format!("0x{}", "99".repeat(32));
-    let long = "the trace is longer than an answer: ask for fewer steps with `limit`, or choose a tracer that does not keep them all";
+    let too_long_message = "the trace is longer than an answer: ask for fewer steps with `limit`, or choose a tracer that does not keep them all";
     let rows = [
         ("debug_traceTransaction", json!([unknown]), -32000, "transaction not found"),
         ("debug_traceBlockByNumber", json!(["0x0"]), -32000, "genesis is not traceable"),
         ("debug_traceBlockByNumber", json!(["0x99"]), -32000, "block not found"),
-        ("debug_traceCall", json!([{"to": endless}]), -32000, long),
+        ("debug_traceCall", json!([{"to": endless}]), -32000, too_long_message),
     ];
     for (method, params, code, text) in rows {
         assert_eq!(client.refusal(method, params).await, (code, text.to_owned()));
@@ -125,7 +125,7 @@ async fn step_limit_truncates_the_trace_but_not_execution() {
         (trace["structLogs"].as_array().map(Vec::len), &trace["gas"]),
         (Some(5), &json!(1_000_000))
     );
-    // The stack has nothing to add.
+    // `ADD` runs on an empty stack.
     let options = json!({"stateOverrides": {NOBODY.to_string(): {"code": "0x01"}}});
     let trace = node.client.result("debug_traceCall", json!([{"to": NOBODY}, "latest", options]));
     assert_eq!(trace.await["structLogs"][0]["error"], "stack underflow");
@@ -151,7 +151,7 @@ async fn prestate_tracer_output_matches_geth() {
     let code_hash = alloy_primitives::keccak256(hex::decode(STORE).unwrap());
     assert_eq!(changed["pre"][lower(store)]["codeHash"], json!(code_hash));
 
-    // An account that was not there before is in `post` alone.
+    // A new account appears only in `post`.
     let created = trace(lower(NOBODY), "0x".to_owned(), "0x1", json!({"diffMode": true})).await;
     assert_eq!(created["pre"].get(lower(NOBODY)), None);
     assert_eq!(created["post"][lower(NOBODY)], json!({"balance": "0x1"}));
@@ -175,18 +175,19 @@ async fn mux_tracer_uses_defaults_for_missing_configs() {
 async fn traces_in_one_response_share_its_size_limit() {
     let node = node().await;
     let endless = node.deploy(0, LOOP);
-    // Some 49,000 steps each until the gas is gone.
+    // Each transaction runs about 49,000 steps until it is out of gas.
     let txs: Vec<_> = (1..6).map(|nonce| call(nonce, endless, &[])).collect();
     node.append(&txs);
     let client = node.client;
-    let alone = client.result("debug_traceTransaction", json!([txs[4].tx_hash()])).await;
-    assert!(alone["structLogs"].as_array().unwrap().len() > 40_000);
-    let long = "more than 200000 steps: choose a tracer that does not keep them all".to_owned();
+    let single_trace = client.result("debug_traceTransaction", json!([txs[4].tx_hash()])).await;
+    assert!(single_trace["structLogs"].as_array().unwrap().len() > 40_000);
+    let too_long_message =
+        "more than 200000 steps: choose a tracer that does not keep them all".to_owned();
     let refusal = client.refusal("trace_replayBlockTransactions", json!(["latest", ["vmTrace"]]));
-    assert_eq!(refusal.await, (-32000, long));
-    // Steps are as long as their text.
+    assert_eq!(refusal.await, (-32000, too_long_message));
+    // Struct logs are limited by the size of their JSON, not by the number of steps.
     let steps = client.result("debug_traceBlockByNumber", json!(["latest"])).await;
-    assert_eq!(steps[4]["result"], alone);
+    assert_eq!(steps[4]["result"], single_trace);
     let memory = json!(["latest", { "enableMemory": true, "enableReturnData": true }]);
     assert_eq!(client.result("debug_traceBlockByNumber", memory).await, steps);
     let calls =
@@ -194,16 +195,20 @@ async fn traces_in_one_response_share_its_size_limit() {
     assert_eq!(calls.await.as_array().map(Vec::len), Some(5));
 }
 
-/// Calls an empty account with a megabyte of input, forever.
 #[tokio::test]
 async fn call_tracer_bounds_copied_input_data() {
     let node = node().await;
-    let wordy = node.deploy(0, &format!("0x5b5f5f621000005f5f73{}5af1505f56", hex::encode(NOBODY)));
+    // This contract calls an empty account with a megabyte of input, in an endless loop.
+    let large_input_caller =
+        node.deploy(0, &format!("0x5b5f5f621000005f5f73{}5af1505f56", hex::encode(NOBODY)));
     let mux = json!({"tracer": "muxTracer", "tracerConfig": {"callTracer": {}}});
     for (method, params) in [
-        ("debug_traceCall", json!([{"to": wordy}, "latest", {"tracer": "callTracer"}])),
-        ("debug_traceCall", json!([{"to": wordy}, "latest", mux])),
-        ("trace_call", json!([{"to": wordy}, ["trace"]])),
+        (
+            "debug_traceCall",
+            json!([{"to": large_input_caller}, "latest", {"tracer": "callTracer"}]),
+        ),
+        ("debug_traceCall", json!([{"to": large_input_caller}, "latest", mux])),
+        ("trace_call", json!([{"to": large_input_caller}, ["trace"]])),
     ] {
         let (code, text) = node.client.refusal(method, params).await;
         assert_eq!((code, &*text), (-32000, "trace recorded byte limit exceeded"), "{method}");
@@ -214,7 +219,7 @@ async fn call_tracer_bounds_copied_input_data() {
 async fn parity_traces_match_openethereum() {
     let node = node().await;
     let store = node.deploy(0, STORE);
-    // Calls the other one with nothing.
+    // This contract calls the store contract without input.
     let caller = node.deploy(1, &format!("0x5f5f5f5f5f73{}5af100", hex::encode(store)));
     let txs = [transfer(2, 1), call(3, caller, &[])];
     let hash = txs[1].tx_hash();
@@ -233,7 +238,7 @@ async fn parity_traces_match_openethereum() {
     };
     assert_eq!(shape(outer), json!([lower(caller), [], 1, 1]));
     assert_eq!(shape(inner), json!([lower(store), [0], 0, 1]));
-    // Without what the transaction pays before its first instruction.
+    // The gas used excludes the intrinsic gas.
     assert_eq!(outer["result"]["gasUsed"], format!("{:#x}", block.gas_used_by(1) - 21_000));
     assert_eq!(client.result("trace_get", json!([hash, ["0x0"]])).await, *inner);
 
@@ -279,7 +284,7 @@ async fn parity_tracing_supports_unmined_calls() {
     let slots = |traced: &Value| traced["stateDiff"][lower(store)]["storage"].clone();
     let one = client.result("trace_call", json!([request, kinds])).await;
     assert_eq!(slots(&one).as_object().map(serde_json::Map::len), Some(1));
-    // The second one changes nothing any more, and so does not name the contract.
+    // The second call changes nothing, so its state diff omits the contract.
     let both = json!([[[request, kinds], [request, kinds]], "latest"]);
     let both = client.result("trace_callMany", both).await;
     assert_eq!((slots(&both[0]), slots(&both[1])), (slots(&one), Value::Null));

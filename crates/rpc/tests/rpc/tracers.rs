@@ -1,4 +1,4 @@
-//! `flatCallTracer`, `erc7562Tracer` and `muxTracer` answer as geth's do.
+//! Tests that `flatCallTracer`, `erc7562Tracer` and `muxTracer` return the same results as geth's.
 
 use crate::fixture::{NOBODY, Node, STORE, call, node, node_with};
 use alloy_primitives::{Address, B256, hex};

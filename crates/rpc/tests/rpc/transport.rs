@@ -1,4 +1,4 @@
-//! HTTP and JSON-RPC itself: bad input, limits, access checks, probes.
+//! Tests the HTTP and JSON-RPC transport: malformed input, limits, access checks and health probes.
 
 use crate::fixture::{Node, node, node_with, raw, transfer};
 use blockraft_api::SyncRange;
@@ -29,17 +29,17 @@ async fn malformed_requests_return_standard_error_codes() {
         ("1 2", json!({"id": null, "code": -32700})),
     ];
     for (body, expected) in rows {
-        let answer = node.client.post(body).await.json();
-        let got = json!({"id": answer["id"], "code": answer["error"]["code"]});
-        assert_eq!(got, expected, "{body}: {answer}");
+        let response = node.client.post(body).await.json();
+        let got = json!({"id": response["id"], "code": response["error"]["code"]});
+        assert_eq!(got, expected, "{body}: {response}");
     }
     let put = node.client.send("PUT", "/", "Host: localhost\r\n", CHAIN_ID).await;
     assert_eq!((put.status, put.header("allow")), (405, Some("GET, HEAD, OPTIONS, POST")));
-    // The probe of a load balancer.
+    // Load balancers probe with a plain GET.
     assert_eq!(node.client.get("/").await.status, 200);
     let form = node.client.send("POST", "/", "Host: localhost\r\n", CHAIN_ID).await;
     assert_eq!(form.status, 415);
-    // A refused request harms nothing.
+    // The server still works after refusing requests.
     assert_eq!(node.client.result("eth_chainId", json!([])).await, "0x539");
 }
 
@@ -108,15 +108,15 @@ async fn batch_can_mix_results_errors_and_notifications() {
 async fn a_batch_that_is_too_long_gets_one_error() {
     let node = node().await;
     let call = |id: u64| json!({"jsonrpc": "2.0", "id": id, "method": "eth_chainId"});
-    let most: Vec<Value> = (7..1007).map(call).collect();
-    let answer = node.client.post(&Value::from(most).to_string()).await.json();
-    assert_eq!(answer[999], json!({"jsonrpc": "2.0", "id": 1006, "result": "0x539"}));
+    let largest_batch: Vec<Value> = (7..1007).map(call).collect();
+    let response = node.client.post(&Value::from(largest_batch).to_string()).await.json();
+    assert_eq!(response[999], json!({"jsonrpc": "2.0", "id": 1006, "result": "0x539"}));
 
-    let more: Vec<Value> = (7..1008).map(call).collect();
+    let oversized_batch: Vec<Value> = (7..1008).map(call).collect();
     let refused = |id| json!([{"jsonrpc": "2.0", "id": id, "error": {"code": -32600, "message": "batch too large"}}]);
-    let answer = node.client.post(&Value::from(more).to_string()).await.json();
-    assert_eq!(answer, refused(json!(7)));
-    // The rest is not even read.
+    let response = node.client.post(&Value::from(oversized_batch).to_string()).await.json();
+    assert_eq!(response, refused(json!(7)));
+    // Input beyond the batch limit is not parsed.
     let broken = format!("[{}{{{{", "1,".repeat(1001));
     assert_eq!(node.client.post(&broken).await.json(), refused(Value::Null));
 }
@@ -126,8 +126,8 @@ async fn notifications_are_not_answered() {
     let node = node().await;
     let notification = r#"{"jsonrpc":"2.0","method":"eth_chainId"}"#;
     for body in [notification.to_owned(), format!("[{notification},{notification}]")] {
-        let answer = node.client.post(&body).await;
-        assert_eq!((answer.status, answer.body.as_str()), (200, ""), "{body}");
+        let response = node.client.post(&body).await;
+        assert_eq!((response.status, response.body.as_str()), (200, ""), "{body}");
     }
 }
 
@@ -157,12 +157,12 @@ async fn unknown_host_headers_are_rejected_on_http_and_websocket() {
     ];
     for (host, status) in rows {
         let host = format!("Host: {host}\r\n");
-        let answer = node.client.send("POST", "/", &format!("{host}{JSON}"), CHAIN_ID).await;
-        assert_eq!(answer.status, status, "{host}");
+        let response = node.client.send("POST", "/", &format!("{host}{JSON}"), CHAIN_ID).await;
+        assert_eq!(response.status, status, "{host}");
     }
     let evil = format!("Host: evil.example\r\n{upgrade}");
     assert_eq!(node.client.send("GET", "/", &evil, "").await.status, 403);
-    // A page from elsewhere, talking to the local node by WebSocket.
+    // A page of a foreign origin may not open a WebSocket to the local node.
     let foreign = format!("Host: localhost\r\nOrigin: https://evil.example\r\n{upgrade}");
     assert_eq!(node.client.send("GET", "/", &foreign, "").await.status, 403);
 
@@ -178,13 +178,16 @@ async fn cross_origin_requests_are_allowed_only_when_configured() {
     let closed = node().await;
     assert_eq!(closed.client.send("OPTIONS", "/", preflight, "").await.header(allowed), None);
     let open = node_with(|config| config.cors_origins.push("https://app.example".to_owned())).await;
-    let answer = open.client.send("OPTIONS", "/", preflight, "").await;
-    assert_eq!((answer.status, answer.header(allowed)), (200, Some("https://app.example")));
-    // A page that the same machine serves, as while it is developed.
+    let response = open.client.send("OPTIONS", "/", preflight, "").await;
+    assert_eq!((response.status, response.header(allowed)), (200, Some("https://app.example")));
+    // A page served from localhost, as during development, is always allowed.
     let local = preflight.replace("https://app.example", "http://localhost:5173");
     for node in [closed, open] {
-        let answer = node.client.send("OPTIONS", "/", &local, "").await;
-        assert_eq!((answer.status, answer.header(allowed)), (200, Some("http://localhost:5173")));
+        let response = node.client.send("OPTIONS", "/", &local, "").await;
+        assert_eq!(
+            (response.status, response.header(allowed)),
+            (200, Some("http://localhost:5173"))
+        );
     }
 }
 
@@ -192,11 +195,11 @@ async fn cross_origin_requests_are_allowed_only_when_configured() {
 async fn response_headers_report_block_term_and_role() {
     let node = node().await;
     node.append(&[]);
-    let answer = node.client.post(CHAIN_ID).await;
-    let named = |name: &str| answer.header(name).map(str::to_owned);
-    assert_eq!(named("x-blockraft-block").as_deref(), Some("1"));
-    assert_eq!(named("x-blockraft-term").as_deref(), Some("3"));
-    assert_eq!(named("x-blockraft-role").as_deref(), Some("leader"));
+    let response = node.client.post(CHAIN_ID).await;
+    let header_value = |name: &str| response.header(name).map(str::to_owned);
+    assert_eq!(header_value("x-blockraft-block").as_deref(), Some("1"));
+    assert_eq!(header_value("x-blockraft-term").as_deref(), Some("3"));
+    assert_eq!(header_value("x-blockraft-role").as_deref(), Some("leader"));
 }
 
 #[tokio::test]
@@ -230,7 +233,8 @@ async fn health_probes_report_failure_reasons_and_skip_the_host_check() {
 
     // A status that was published before the process was paused has expired when it resumes.
     node.cluster.send_modify(|status| {
-        (status.leader, status.syncing) = (Some(1), None);
+        status.leader = Some(1);
+        status.syncing = None;
         status.valid_until = Some(Instant::now() - Duration::from_millis(1));
     });
     let ready = probe("/readyz").await;
@@ -247,15 +251,15 @@ async fn json_content_type_is_accepted_with_any_parameters() {
         ("text/json", 415),
     ] {
         let headers = format!("Host: localhost\r\nContent-Type: {content_type}\r\n");
-        let answer = node.client.send("POST", "/", &headers, CHAIN_ID).await;
-        assert_eq!(answer.status, status, "{content_type}");
+        let response = node.client.send("POST", "/", &headers, CHAIN_ID).await;
+        assert_eq!(response.status, status, "{content_type}");
     }
 }
 
 #[tokio::test]
 async fn request_with_a_min_block_http_header_waits_until_the_node_has_that_block() {
     let node = node().await;
-    let ask = |header: &'static str| {
+    let request_with_header = |header: &'static str| {
         let client = node.client;
         async move {
             let headers = format!("Host: localhost\r\n{JSON}{header}\r\n");
@@ -264,15 +268,18 @@ async fn request_with_a_min_block_http_header_waits_until_the_node_has_that_bloc
         }
     };
     let mut waiting = JoinSet::new();
-    waiting.spawn(ask("x-blockraft-min-block: 2"));
+    waiting.spawn(request_with_header("x-blockraft-min-block: 2"));
     node.append(&[]);
-    assert_eq!(ask("X-Blockraft-Min-Block: 0x1").await.json()["result"], "0x1");
-    assert_eq!(ask("x-blockraft-consistency: linearizable").await.json()["result"], "0x1");
+    assert_eq!(request_with_header("X-Blockraft-Min-Block: 0x1").await.json()["result"], "0x1");
+    assert_eq!(
+        request_with_header("x-blockraft-consistency: linearizable").await.json()["result"],
+        "0x1"
+    );
     assert!(waiting.try_join_next().is_none());
     node.append(&[]);
     assert_eq!(waiting.join_next().await.unwrap().unwrap().json()["result"], "0x2");
     for wrong in ["x-blockraft-min-block: soon", "x-blockraft-consistency: eventual"] {
-        assert_eq!(ask(wrong).await.status, 400, "{wrong}");
+        assert_eq!(request_with_header(wrong).await.status, 400, "{wrong}");
     }
 }
 
@@ -305,10 +312,10 @@ async fn any_json_number_is_a_valid_request_id() {
     let node = node().await;
     for id in ["-5", "0.7312", "12345678901234567890123"] {
         let call = format!(r#"{{"jsonrpc":"2.0","id":{id},"method":"eth_chainId"}}"#);
-        let answer = format!(r#"{{"jsonrpc":"2.0","id":{id},"result":"0x539"}}"#);
-        assert_eq!(node.client.post(&call).await.body, answer);
+        let response = format!(r#"{{"jsonrpc":"2.0","id":{id},"result":"0x539"}}"#);
+        assert_eq!(node.client.post(&call).await.body, response);
         let batch = node.client.post(&format!("[{call},{call}]")).await.body;
-        assert_eq!(batch, format!("[{answer},{answer}]"));
+        assert_eq!(batch, format!("[{response},{response}]"));
     }
 }
 
@@ -362,7 +369,7 @@ async fn direct_and_forwarded(node: &Node) -> [SocketAddr; 2] {
 #[tokio::test]
 async fn closed_connection_cancels_contended_reads_but_not_writes() {
     let node = node_with(|config| config.call_worker_count = 1).await;
-    // Each call loops until its gas is spent. Neighbours in a batch compete for the one worker.
+    // Each call loops until its gas is spent. Adjacent calls in a batch compete for the one worker.
     let spin = json!({"jsonrpc": "2.0", "id": 1, "method": "eth_call", "params": [{"data": "0x5b600056"}]});
     for (nonce, address) in (0..).zip(direct_and_forwarded(&node).await) {
         let tx = transfer(nonce, 0);

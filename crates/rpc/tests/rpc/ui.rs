@@ -1,4 +1,4 @@
-//! The live page: where it is served, and the events that it follows.
+//! Tests the live web page: when it is served, and its event stream.
 
 use crate::fixture::{cluster_report, node, node_with};
 use blockraft_api::ClusterReport;
@@ -54,7 +54,7 @@ async fn event_stream_starts_with_all_blocks_and_closes_on_shutdown() {
     }
     let head = seen.split("\r\n\r\n").next().expect("a head").to_lowercase();
     assert!(head.contains("content-type: text/event-stream"), "{head}");
-    // The page of another member may follow.
+    // A page served by another member may read this event stream.
     assert!(head.contains("access-control-allow-origin: http://127.0.0.1:1"), "{head}");
     let reports = seen.lines().filter_map(|line| line.strip_prefix("data: "));
     let reports = reports.map(|text| serde_json::from_str::<ClusterReport>(text).expect("JSON"));
@@ -62,7 +62,7 @@ async fn event_stream_starts_with_all_blocks_and_closes_on_shutdown() {
     assert_eq!(reports.collect::<Vec<_>>(), expected);
     assert!(expected[1].blocks.is_empty());
 
-    // A browser that watches does not hold up the end.
+    // An open event stream does not delay shutdown.
     node.running.stop();
     while stream.read(&mut [0; 4096]).await.is_ok_and(|count| count > 0) {}
 }

@@ -1,4 +1,4 @@
-//! A node that signs for its clients, as a development node does.
+//! Tests the signing methods of a node that holds its clients' keys, as a development node does.
 
 use crate::fixture::{BOB, NOBODY, alice, node_with};
 use alloy_consensus::Transaction as _;
@@ -38,7 +38,7 @@ async fn only_node_managed_accounts_can_sign_messages() {
     let signature = Signature::from_raw(&signature).unwrap();
     assert_eq!(signature.recover_address_from_msg("hi").unwrap(), from);
 
-    // The example of EIP-712, as an object and as the text that wallets are sent.
+    // The example of EIP-712, as an object and as the JSON string that wallets receive.
     let mail = include_str!("typed_data.json");
     let signature = client.result("eth_signTypedData_v4", json!([from, mail])).await;
     let parsed: Value = serde_json::from_str(mail).unwrap();

@@ -1,8 +1,8 @@
 //! Schedules a job's shares across members.
 //!
-//! A member has a few shares in flight and receives another for each answer; this node takes them
+//! A member has a few shares in flight and receives another for each result; this node takes them
 //! one at a time. A fast member therefore does more, regardless of the plan, while a late or
-//! stopped member holds few shares and gets no more until it answers.
+//! stopped member holds few shares and gets no more until it responds.
 
 use super::{JobCommand, JobId, JobTracker, Micros};
 use crate::units::UnitId;
@@ -13,15 +13,15 @@ use blockraft_primitives::NodeId;
 const ROUND_TRIPS_IN_ADVANCE: u64 = 4;
 
 impl JobTracker {
-    /// Sends a member as many shares as it may have at a time: one for each of its slots and, if
-    /// these are soon done, one of its own in advance, so that it is not idle during a round trip.
-    /// With `any`, an idle slot may get a share that is meant for another member.
+    /// Sends a member as many shares as it may have in flight: as many as it runs concurrently and,
+    /// if these are short, one more of its planned shares, so that it is not idle during a round
+    /// trip. With `may_steal`, an idle thread may get a share that was planned for another member.
     pub(super) fn assign(
         &mut self,
         now: Micros,
         member: NodeId,
-        any: bool,
-        out: &mut Vec<JobCommand>,
+        may_steal: bool,
+        commands: &mut Vec<JobCommand>,
     ) {
         let Some(open) = &mut self.open else { return };
         if self.workers.has_units(member, Some(open.id())) {
@@ -34,57 +34,58 @@ impl JobTracker {
             let is_soon_done = count == self.slots
                 && self.speeds.corrected_us(load_us)
                     < ROUND_TRIPS_IN_ADVANCE * round_trip_us * count as u64;
-            let next = open.next_for(member, any && is_idle);
+            let next = open.next_for(member, may_steal && is_idle);
             let Some(share) = next.filter(|_| is_idle || is_soon_done) else { return };
             let timeout_us = self.workers.timeout_us(member, load_us + open.cost_us(share));
             let unit = open.send(share, member, now, timeout_us);
             self.workers.record_unit(member, unit.id, now);
             self.counters.count_unit("sent");
-            out.push(JobCommand::Send { to: member, unit });
+            commands.push(JobCommand::Send { to: member, unit });
         }
     }
 
-    /// Gives more shares to a member that has answered.
+    /// Gives more shares to a member that has returned a result.
     pub(super) fn on_member_free(
         &mut self,
         now: Micros,
         member: NodeId,
-        out: &mut Vec<JobCommand>,
+        commands: &mut Vec<JobCommand>,
     ) {
         let Some(open) = &mut self.open else { return };
         open.on_member_free(member, now);
-        self.assign(now, member, true, out);
-        self.close_or_wake(out);
+        self.assign(now, member, true, commands);
+        self.close_or_wake(commands);
     }
 
-    /// Starts as many shares on this node as it has slots.
-    pub(super) fn start_own(&mut self, out: &mut Vec<JobCommand>) {
+    /// Starts as many shares on this node as it can run concurrently.
+    pub(super) fn start_own(&mut self, commands: &mut Vec<JobCommand>) {
         let Some(open) = &mut self.open else { return };
         while open.own_load() < self.slots {
             let Some(share) = open.next_for(self.node, true) else { return };
-            let part = open.start_own(share);
-            out.push(JobCommand::RunOwn { job: open.id(), share, part });
+            let indices = open.start_own(share);
+            commands.push(JobCommand::RunOwn { job: open.id(), share, part: indices });
         }
     }
 
-    /// Starts the next share after this node has done one. If none is left, members may be late
-    /// from now on, but not before this node could have done the missing shares itself, at the
-    /// speed that its own ones have shown.
+    /// Starts the next local share after one has finished. If none is left, remote work units may
+    /// time out from now on, but not before this node could have executed the missing shares
+    /// itself, at its measured speed.
     pub(super) fn on_own_done(
         &mut self,
         now: Micros,
-        (job, share): (JobId, u32),
-        took_us: u64,
-        out: &mut Vec<JobCommand>,
+        job: JobId,
+        share: u32,
+        elapsed_us: u64,
+        commands: &mut Vec<JobCommand>,
     ) {
-        let mut all = self.open.iter_mut().chain(&mut self.closed);
-        let found = all.find(|open| open.id() == job);
+        let mut jobs = self.open.iter_mut().chain(&mut self.closed);
+        let found = jobs.find(|open| open.id() == job);
         let Some(predicted_us) = found.and_then(|open| open.finish_own(share)) else { return };
-        self.speeds.record_own(job, (took_us, predicted_us), &mut self.workers);
+        self.speeds.record_own(job, elapsed_us, predicted_us, &mut self.workers);
         if self.open.as_ref().is_none_or(|open| open.id() != job) {
             return;
         }
-        self.start_own(out);
+        self.start_own(commands);
         let speeds = &self.speeds;
         let workers = &self.workers;
         if let Some(open) = self.open.as_mut().filter(|open| open.own_load() == 0) {
@@ -95,54 +96,54 @@ impl JobTracker {
                 |cost_us| speeds.corrected_us(cost_us) / slots,
             );
         }
-        self.close_or_wake(out);
+        self.close_or_wake(commands);
     }
 
-    /// Repeats the units of late members, when the timer fires.
-    pub(super) fn repeat_late(&mut self, now: Micros, out: &mut Vec<JobCommand>) {
+    /// Reassigns the shares of members that have missed their deadline, when the timer fires.
+    pub(super) fn repeat_late(&mut self, now: Micros, commands: &mut Vec<JobCommand>) {
         let Some(open) = &self.open else { return };
         for share in open.late_members(now).into_values().flatten() {
-            self.repeat(now, share, out);
+            self.repeat(now, share, commands);
         }
-        self.close_or_wake(out);
+        self.close_or_wake(commands);
     }
 
-    /// Resends a unit that has failed.
+    /// Reassigns the share of a work unit that was refused or lost.
     pub(super) fn on_unit_failed(
         &mut self,
         now: Micros,
         member: NodeId,
         unit: &UnitId,
-        out: &mut Vec<JobCommand>,
+        commands: &mut Vec<JobCommand>,
     ) {
         self.workers.record_failure(member, now);
         let is_open = self.is_open(unit);
         let Some(job) = self.job_of(unit) else { return };
         let has_no_unit = job.end_attempt(unit);
         if is_open && has_no_unit {
-            self.repeat(now, unit.share, out);
-            self.close_or_wake(out);
+            self.repeat(now, unit.share, commands);
+            self.close_or_wake(commands);
         }
     }
 
-    /// Sends a share to an idle member, once. If there is none, the share waits for the next free
-    /// member, or is left to this node.
-    fn repeat(&mut self, now: Micros, share: u32, out: &mut Vec<JobCommand>) {
+    /// Reassigns a share to an idle member, at most once. If there is none, the share waits for the
+    /// next free member, or is left to this node.
+    fn repeat(&mut self, now: Micros, share: u32, commands: &mut Vec<JobCommand>) {
         let Some(open) = &mut self.open else { return };
-        let others = self.members.iter().copied().filter(|member| *member != self.node);
-        let idle = others.filter(|member| open.may_repeat_at(share, *member));
+        let peers = self.members.iter().copied().filter(|member| *member != self.node);
+        let idle = peers.filter(|member| open.may_repeat_at(share, *member));
         let cost_us = self.speeds.corrected_us(open.cost_us(share));
         let Some((to, timeout_us)) = self.workers.fastest_worker(idle, cost_us) else {
             if open.is_node_idle() || !open.requeue(share) {
                 open.give_up(share);
             }
             self.counters.count_unit("given_up");
-            return self.start_own(out);
+            return self.start_own(commands);
         };
         let unit = open.send(share, to, now, timeout_us);
         self.workers.record_unit(to, unit.id, now);
         self.counters.count_unit("sent");
         self.counters.count_unit("hedged");
-        out.push(JobCommand::Send { to, unit });
+        commands.push(JobCommand::Send { to, unit });
     }
 }

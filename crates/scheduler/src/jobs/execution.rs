@@ -1,6 +1,6 @@
 //! Jobs that execute a block: a leader plans its block and has members run shares of it on the
-//! parent state. A payload that a consensus client sends is shared out in the same way by the
-//! member that was asked about it.
+//! parent state. A payload that a consensus client sends is distributed in the same way by the
+//! member that received it.
 //!
 //! At the end, the caller executes the transactions that have no outcome and reports the block's
 //! measurements ([`JobTracker::learn`]). The commands and events are defined in `jobs.rs`.
@@ -19,15 +19,15 @@ use alloy_primitives::{Address, B256};
 use blockraft_primitives::{AdmissionId, ClusterVersion, NodeId, Transaction};
 use std::sync::Arc;
 
-/// Predicted cost of a probe on this node, nanoseconds.
+/// Target cost of a probe on this node, in nanoseconds.
 const PROBE_NS: u64 = 2_000_000;
-/// Most transactions in a probe.
+/// Maximum number of transactions in a probe.
 const PROBE_TX_COUNT_MAX: usize = 64;
 
 /// A block that is to be executed.
 #[derive(Clone, Debug, PartialEq)]
 pub struct BlockWork {
-    /// Height.
+    /// The block number.
     pub height: u64,
     /// Hash of the parent block.
     pub parent: B256,
@@ -44,17 +44,17 @@ pub struct BlockWork {
 pub enum BlockSource {
     /// This node builds the block from the pool, as leader.
     Pool(PoolBlock),
-    /// A consensus client has sent the block or ordered it. Any member may share it out, leader or
-    /// not.
+    /// A consensus client has sent the block or requested that it be built. Any member may
+    /// distribute it, leader or not.
     Payload(Arc<Header>),
 }
 
-/// A block that is built from the pool.
+/// The parameters of a block that the leader builds from the pool.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PoolBlock {
-    /// The term that it is built in.
+    /// The Raft term in which the block is built.
     pub term: u64,
-    /// Seconds since 1970.
+    /// The block timestamp, in Unix seconds.
     pub timestamp: u64,
     /// The header's fee recipient.
     pub fee_recipient: Address,
@@ -62,7 +62,7 @@ pub struct PoolBlock {
     pub gas_limit: u64,
     /// Index of a log entry after which every member's pool holds the transactions.
     pub pool_index: u64,
-    /// Pool ids of the transactions.
+    /// Admission ids of the block's transactions.
     pub ids: Vec<AdmissionId>,
 }
 
@@ -74,7 +74,7 @@ impl BlockWork {
         }
     }
 
-    /// The term that the block belongs to; `None` for a payload.
+    /// Returns the Raft term in which the block is built; `None` for a payload.
     fn term(&self) -> Option<u64> {
         match &self.source {
             BlockSource::Pool(block) => Some(block.term),
@@ -83,7 +83,8 @@ impl BlockWork {
     }
 }
 
-/// A block that members are executing. Height and parent are in its fence.
+/// A block that members are executing. Its height and parent are in the job's
+/// [`Fence`](crate::Fence).
 #[derive(Debug)]
 pub(super) struct SharedBlock {
     source: BlockSource,
@@ -91,7 +92,7 @@ pub(super) struct SharedBlock {
 }
 
 impl SharedBlock {
-    /// Returns the work of a unit with the transactions at `indices`.
+    /// Returns the content of a work unit that executes the transactions at `indices`.
     pub(super) fn work(&self, indices: &[usize]) -> UnitWork {
         match &self.source {
             BlockSource::Pool(pool) => UnitWork::Pool(PoolWork {
@@ -115,19 +116,18 @@ impl SharedBlock {
 }
 
 impl JobTracker {
-    /// Creates a tracker for measurements of all members: each gets a share of every block however
-    /// slow it has been, and is waited for as long as a unit may take. Only a member that fails is
-    /// left out.
+    /// Creates a tracker for benchmarking all members: each gets a share of every block however
+    /// slow it has been, and has the maximum timeout. Only a member that fails is left out.
     pub fn for_measuring(node: NodeId, cluster: B256, threads: usize) -> Self {
         let mut tracker = Self::new(node, cluster, threads, Distribution::Always);
         tracker.workers.patience = Patience::Measuring;
         tracker
     }
 
-    /// Plans a block and shares it out, if that pays. Closes the job before it.
+    /// Closes the previous job, plans a block, and distributes it if that is worthwhile.
     pub fn begin(&mut self, now: Micros, work: BlockWork) -> Vec<JobCommand> {
-        let mut out = Vec::new();
-        self.close(&mut out);
+        let mut commands = Vec::new();
+        self.close(&mut commands);
         let is_by_partition = self.is_by_partition(&work);
         let target = JobTarget {
             term: work.term().unwrap_or_default(),
@@ -140,31 +140,32 @@ impl JobTracker {
             Err(reason) => {
                 let may_probe = match reason {
                     LocalReason::NoGain | LocalReason::Alone | LocalReason::OwnPartition => true,
-                    // The map follows the members on an idle chain, too.
+                    // Probes keep the partition map up to date on an idle chain.
                     LocalReason::Light => is_by_partition,
                     LocalReason::Off | LocalReason::Deposed => false,
                 };
                 if may_probe {
-                    let all = 0..work.transactions.len();
-                    self.probe(now, target, self.probe_sample(&work, all), &mut out);
+                    let all_indices = 0..work.transactions.len();
+                    self.probe(now, target, self.probe_sample(&work, all_indices), &mut commands);
                 }
                 self.counters.count_decision(reason.name());
-                out.push(JobCommand::RunAlone { reason });
-                return out;
+                commands.push(JobCommand::RunAlone { reason });
+                return commands;
             }
         };
-        let own = shares.iter().find(|share| share.node == self.node);
-        let sampled = own.or_else(|| shares.first()).map_or(&[][..], |share| &share.indices);
+        let local_share = shares.iter().find(|share| share.node == self.node);
+        let sampled =
+            local_share.or_else(|| shares.first()).map_or(&[][..], |share| &share.indices);
         let sample = self.probe_sample(&work, sampled.iter().copied());
-        // This node's first share may be empty: it has other things to do besides.
-        let empty = own.is_none().then(|| (self.node, Vec::new(), 0));
+        // This node always gets a share, which may be empty because it has other duties.
+        let empty = local_share.is_none().then(|| (self.node, Vec::new(), 0));
         let shares = shares.into_iter().map(|s| (s.node, s.indices, s.cost_ns / 1000));
         let BlockWork { source, transactions, .. } = work;
         let block = SharedBlock { source, transactions };
-        self.open(now, target, block, shares.chain(empty), &mut out);
-        self.probe(now, target, sample, &mut out);
-        self.close_or_wake(&mut out);
-        out
+        self.open(now, target, block, shares.chain(empty), &mut commands);
+        self.probe(now, target, sample, &mut commands);
+        self.close_or_wake(&mut commands);
+        commands
     }
 
     /// Returns whether every group of a block goes to the owner of its anchor's partition. For
@@ -173,13 +174,13 @@ impl JobTracker {
         self.distribution == Distribution::Always && work.term().is_some()
     }
 
-    /// Returns the group of each transaction in the block that was begun last; empty if that block
-    /// was not placed.
+    /// Returns the group of each transaction in the most recently started block; empty if no plan
+    /// was made for it.
     pub fn groups(&self) -> &[Option<TxGroup>] {
         &self.groups
     }
 
-    /// Plans a block that this node runs alone.
+    /// Plans a block that this node executes without other members.
     pub fn plan_local(&mut self, transactions: &[Transaction]) -> LocalPlan {
         let distribution = self.local_reason().map_or(self.distribution, |_| Distribution::Off);
         self.planner.plan_local(transactions, distribution, self.threads)
@@ -190,8 +191,8 @@ impl JobTracker {
         self.planner.learn(transactions, feedback);
     }
 
-    /// The reason why no block at all would be shared out, if there is one; it is then counted as
-    /// the decision on a block.
+    /// Returns the reason why no block can be distributed, whatever it contains, if there is one.
+    /// That reason is counted as the decision for one block.
     pub fn decline(&mut self) -> Option<LocalReason> {
         let reason = self.local_reason()?;
         self.counters.count_decision(reason.name());
@@ -199,55 +200,56 @@ impl JobTracker {
     }
 
     /// Builds a probe from the first few transactions. Returns it as a block, with its indices and
-    /// predicted cost. A probe of an owner is empty, because only its response matters and not its
-    /// speed.
+    /// predicted cost. A probe of a partition owner is empty, because only its response matters and
+    /// not its speed.
     fn probe_sample(
         &self,
         work: &BlockWork,
         indices: impl Iterator<Item = usize>,
     ) -> Option<(SharedBlock, Vec<usize>, u64)> {
         let mut cost_ns = 0;
-        let mut taken = Vec::new();
+        let mut selected = Vec::new();
         let count_max = if self.is_by_partition(work) { 0 } else { PROBE_TX_COUNT_MAX };
         for index in indices.take(count_max) {
-            taken.push(index);
+            selected.push(index);
             cost_ns += self.planner.cost_ns(&work.transactions[index]);
             if cost_ns >= PROBE_NS {
                 break;
             }
         }
-        let transactions = taken.iter().map(|index| work.transactions[*index].clone());
+        let transactions = selected.iter().map(|index| work.transactions[*index].clone());
         let transactions: Vec<_> = transactions.collect();
         let source = match &work.source {
             BlockSource::Pool(block) => {
-                let ids = taken.iter().map(|index| block.ids[*index]).collect();
+                let ids = selected.iter().map(|index| block.ids[*index]).collect();
                 BlockSource::Pool(PoolBlock { ids, ..*block })
             }
             payload @ BlockSource::Payload(_) => payload.clone(),
         };
-        let all = (0..transactions.len()).collect();
-        let sample = (SharedBlock { source, transactions }, all, cost_ns / 1000);
-        (count_max == 0 || !taken.is_empty()).then_some(sample)
+        let all_indices = (0..transactions.len()).collect();
+        let sample = (SharedBlock { source, transactions }, all_indices, cost_ns / 1000);
+        (count_max == 0 || !selected.is_empty()).then_some(sample)
     }
 
-    /// Updates the partition map and plans a block with it. Under a binding map, a member that has
-    /// failed, or has an outstanding unit of an earlier block, owns no partitions.
+    /// Updates the partition map and plans a block with it. When groups are placed strictly by
+    /// partition, a member that has failed, or has an outstanding work unit of an earlier block,
+    /// owns no partitions.
     fn plan(&mut self, work: &BlockWork) -> Result<Vec<Share>, LocalReason> {
         self.groups.clear();
-        let is_binding = self.is_by_partition(work);
+        let is_by_partition = self.is_by_partition(work);
         let mut workers = match self.available_workers(work.term(), work.height) {
-            Err(LocalReason::Alone) if is_binding => vec![Worker::equal(self.node)],
+            Err(LocalReason::Alone) if is_by_partition => vec![Worker::equal(self.node)],
             workers => workers?,
         };
         let mut owners = self.members.clone();
-        if is_binding {
+        if is_by_partition {
             workers.retain(|worker| !self.workers.has_units(worker.node, None));
             owners.retain(|node| workers.iter().any(|worker| worker.node == *node));
         }
         let map = self.map.take().unwrap_or_else(|| PartitionMap::split_evenly(&self.members));
         let map = self.map.insert(map.reassign(&self.members, &owners));
         let mode = match self.distribution {
-            _ if is_binding => PlanMode::Binding,
+            _ if is_by_partition => PlanMode::Binding,
             Distribution::Always => PlanMode::Balanced,
             Distribution::Auto | Distribution::Off => PlanMode::IfFaster,
         };
@@ -261,7 +263,11 @@ impl JobTracker {
         let plan = self.planner.plan(&work.transactions, work.fee_recipient(), options)?;
         self.groups = plan.groups;
         if plan.shares.iter().all(|share| share.node == self.node) {
-            return Err(if is_binding { LocalReason::OwnPartition } else { LocalReason::NoGain });
+            return Err(if is_by_partition {
+                LocalReason::OwnPartition
+            } else {
+                LocalReason::NoGain
+            });
         }
         Ok(plan.shares)
     }

@@ -1,4 +1,4 @@
-//! One job: the state of each share, the units that were sent for it, and their answers.
+//! The state of one job: its shares, the work units that were sent for each, and their results.
 
 use super::{Evidence, JobId, Micros, execution::SharedBlock};
 use crate::units::{Fence, Unit, UnitAnswer, UnitId};
@@ -9,14 +9,15 @@ use blockraft_primitives::{
 };
 use std::collections::BTreeMap;
 
-/// Units sent for one share: the first and one repetition.
+/// Maximum number of work units sent for one share: the first and one retry.
 const ATTEMPT_COUNT_MAX: usize = 2;
-/// Longest extension of deadlines because the block's parent is not applied here, microseconds.
+/// Maximum extension of deadlines while this node has not applied the block's parent, in
+/// microseconds.
 const PARENT_US_MAX: u64 = UNIT_PARENT_WAIT_MS * 1000;
-/// Longest timeout of a unit, microseconds.
+/// Maximum timeout of a work unit, in microseconds.
 const TIMEOUT_US_MAX: u64 = UNIT_RUN_US_MAX + HEDGE_US_MAX;
 
-/// A job, open or closed.
+/// The shares and deadlines of one block execution job, open or closed.
 #[derive(Debug)]
 pub(super) struct OpenJob {
     id: JobId,
@@ -24,23 +25,25 @@ pub(super) struct OpenJob {
     block: SharedBlock,
     shares: Vec<OpenShare>,
     /// When the job was opened, as long as this node has not applied the block's parent: until then
-    /// no other member can begin.
+    /// no other member can start.
     parent_awaited: Option<Micros>,
-    /// This node has finished its own shares. Until then it could not take over a late one.
+    /// Whether this node has finished its local shares. Until then it could not take over a late
+    /// one.
     is_node_idle: bool,
 }
 
+/// One share of a job, with the attempts to execute it.
 #[derive(Debug)]
 struct OpenShare {
     part: Vec<usize>,
-    /// The member that the plan meant it for.
+    /// The member that the plan assigned the share to.
     home: NodeId,
     cost_us: u64,
     state: ShareState,
     attempts: Vec<SentUnit>,
-    /// The first answer.
+    /// The first result, with the member that returned it.
     answer: Option<(NodeId, Bytes)>,
-    /// Another answer differed.
+    /// Whether a later result differed from the first.
     disputed: bool,
 }
 
@@ -51,27 +54,27 @@ enum ShareState {
     Waiting,
     /// Sent to the member of the latest attempt.
     Sent,
-    /// This node is working on it.
+    /// This node is executing the share.
     RunningHere,
-    /// This node has done it.
+    /// This node has executed the share.
     DoneHere,
-    /// This node does it when the job is closed.
+    /// No further attempt is made; this node executes the share after the job has closed.
     GivenUp,
 }
 
 #[derive(Debug)]
 struct SentUnit {
     to: NodeId,
-    /// When the member could begin.
+    /// The earliest time at which the member could start executing.
     sent_at: Micros,
-    /// The unit is late after this moment, whenever the member could begin.
+    /// The time after which the work unit is late, no matter when the member could start.
     ends_at: Micros,
     timeout_us: u64,
-    /// Answered, refused or lost.
+    /// Whether the work unit was executed, refused or lost.
     ended: bool,
 }
 
-/// The unit that an answer belongs to.
+/// Timing and status of the sent work unit that a response belongs to.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Attempt {
     pub(super) sent_at: Micros,
@@ -80,17 +83,17 @@ pub(super) struct Attempt {
     pub(super) is_probe: bool,
 }
 
-/// The result of comparing an answer with the earlier results of its share.
+/// The result of comparing a work unit's result with the earlier ones of its share.
 #[derive(Debug)]
 pub(super) enum AnswerCheck {
     /// The first result of the share.
     First { part: Vec<usize> },
-    /// Equal to the first result, or this node has done the share meanwhile.
+    /// Equal to the first result, or this node has taken over the share meanwhile.
     Known,
-    /// Not equal to the first answer.
+    /// Not equal to the first result.
     Differs {
         evidence: Box<Evidence>,
-        /// The first answer was kept until now.
+        /// Whether the first result was undisputed until now.
         was_kept: bool,
     },
 }
@@ -112,7 +115,7 @@ impl OpenJob {
         self.shares[share as usize].cost_us
     }
 
-    /// Whether a unit belongs to this job: same job number and same fence.
+    /// Returns whether a work unit belongs to this job: same job id and same fence.
     pub(super) fn contains(&self, unit: &UnitId) -> bool {
         unit.job == self.id && unit.fence == self.fence
     }
@@ -123,7 +126,7 @@ impl OpenJob {
     }
 
     /// Starts the deadlines if the block's parent is among the applied blocks, which reach up to
-    /// `height`. Returns how long the job waited for it, microseconds.
+    /// `height`. Returns how long the job waited for it, in microseconds.
     pub(super) fn on_parent_applied(&mut self, now: Micros, height: u64) -> Option<u64> {
         let since = self.parent_awaited.take_if(|_| height + 1 >= self.fence.height)?;
         for attempt in self.shares.iter_mut().flat_map(|share| &mut share.attempts) {
@@ -132,11 +135,11 @@ impl OpenJob {
         Some(now.since(since))
     }
 
-    /// Adds a waiting share and returns its number.
-    pub(super) fn add(&mut self, home: NodeId, part: Vec<usize>, cost_us: u64) -> u32 {
+    /// Adds a waiting share and returns its index.
+    pub(super) fn add(&mut self, assignee: NodeId, indices: Vec<usize>, cost_us: u64) -> u32 {
         self.shares.push(OpenShare {
-            part,
-            home,
+            part: indices,
+            home: assignee,
             cost_us,
             state: ShareState::Waiting,
             attempts: Vec::new(),
@@ -146,31 +149,31 @@ impl OpenJob {
         self.shares.len() as u32 - 1
     }
 
-    /// The next share for a node, among those that it has not failed at: the first waiting one that
-    /// is meant for it. If there is none and `any` is set, the last waiting one of the member with
-    /// the most work left.
-    pub(super) fn next_for(&self, node: NodeId, any: bool) -> Option<u32> {
+    /// Returns the next share for a node, among those that it has not attempted: the first waiting
+    /// one that was planned for it. If there is none and `may_steal` is set, returns the last
+    /// waiting one of the member with the most work left.
+    pub(super) fn next_for(&self, node: NodeId, may_steal: bool) -> Option<u32> {
         let waiting = || {
             let shares = (0..).zip(&self.shares);
             shares
                 .filter(|(_, share)| share.state == ShareState::Waiting && !share.was_sent_to(node))
         };
-        if let Some((own, _)) = waiting().find(|(_, share)| share.home == node) {
-            return Some(own);
+        if let Some((planned, _)) = waiting().find(|(_, share)| share.home == node) {
+            return Some(planned);
         }
-        if !any {
+        if !may_steal {
             return None;
         }
-        let mut left: BTreeMap<NodeId, (u64, u32)> = BTreeMap::new();
-        for (at, share) in waiting() {
-            let (cost_us, last) = left.entry(share.home).or_default();
+        let mut remaining: BTreeMap<NodeId, (u64, u32)> = BTreeMap::new();
+        for (index, share) in waiting() {
+            let (cost_us, last) = remaining.entry(share.home).or_default();
             *cost_us += share.cost_us;
-            *last = at;
+            *last = index;
         }
-        left.into_values().max().map(|(_, last)| last)
+        remaining.into_values().max().map(|(_, last)| last)
     }
 
-    /// Marks a share as running on this node and returns its content.
+    /// Marks a share as running on this node and returns its transaction indices.
     pub(super) fn start_own(&mut self, share: u32) -> Vec<usize> {
         let share = &mut self.shares[share as usize];
         share.state = ShareState::RunningHere;
@@ -188,32 +191,38 @@ impl OpenJob {
         Some(share.cost_us)
     }
 
-    /// How many shares this node is working on.
+    /// Returns the number of shares that this node is executing.
     pub(super) fn own_load(&self) -> usize {
         self.shares.iter().filter(|share| share.state == ShareState::RunningHere).count()
     }
 
-    /// Makes the next unit of a share.
+    /// Records a new attempt at a share, and returns the work unit to send.
     pub(super) fn send(&mut self, share: u32, to: NodeId, now: Micros, timeout_us: u64) -> Unit {
         let open = &mut self.shares[share as usize];
         open.state = ShareState::Sent;
-        let ends_at = now.after(PARENT_US_MAX + TIMEOUT_US_MAX);
-        open.attempts.push(SentUnit { to, sent_at: now, ends_at, timeout_us, ended: false });
+        let hard_deadline = now.after(PARENT_US_MAX + TIMEOUT_US_MAX);
+        open.attempts.push(SentUnit {
+            to,
+            sent_at: now,
+            ends_at: hard_deadline,
+            timeout_us,
+            ended: false,
+        });
         let attempt = open.attempts.len() as u32;
         let id = UnitId { fence: self.fence, job: self.id, share, attempt };
         Unit { id, work: self.block.work(&self.shares[share as usize].part) }
     }
 
-    /// A member's unanswered units: their number and predicted cost.
+    /// Returns the number and the predicted cost of a member's outstanding work units.
     pub(super) fn load_of(&self, member: NodeId) -> (usize, u64) {
-        let with = self.shares.iter().filter(|share| {
+        let outstanding = self.shares.iter().filter(|share| {
             share.attempts.iter().any(|attempt| attempt.to == member && !attempt.ended)
         });
-        with.fold((0, 0), |(count, cost_us), share| (count + 1, cost_us + share.cost_us))
+        outstanding.fold((0, 0), |(count, cost_us), share| (count + 1, cost_us + share.cost_us))
     }
 
-    /// Whether a share may be sent again, and to this member: it has not failed at the share and
-    /// has no other unit.
+    /// Returns whether a share may be retried on this member: attempts remain, and the member has
+    /// neither attempted the share nor has another work unit.
     pub(super) fn may_repeat_at(&self, share: u32, member: NodeId) -> bool {
         let open = &self.shares[share as usize];
         open.attempts.len() < ATTEMPT_COUNT_MAX
@@ -221,8 +230,8 @@ impl OpenJob {
             && self.load_of(member).0 == 0
     }
 
-    /// Returns a failed share to the waiting ones, if it may be tried again; else gives it up.
-    /// Returns whether it waits.
+    /// Requeues a failed share if it may be retried, and otherwise gives it up. Returns whether it
+    /// was requeued.
     pub(super) fn requeue(&mut self, share: u32) -> bool {
         let share = &mut self.shares[share as usize];
         let may_wait = share.attempts.len() < ATTEMPT_COUNT_MAX;
@@ -234,7 +243,8 @@ impl OpenJob {
         self.shares[share as usize].state = ShareState::GivenUp;
     }
 
-    /// The attempt that a member answers to; `None` if no such unit was sent to it.
+    /// Returns the attempt that a member's response refers to; `None` if no such work unit was sent
+    /// to that member.
     pub(super) fn find_attempt(&self, unit: &UnitId, member: NodeId) -> Option<Attempt> {
         let share = self.shares.get(unit.share as usize)?;
         let sent = share.attempts.get((unit.attempt as usize).checked_sub(1)?)?;
@@ -246,8 +256,8 @@ impl OpenJob {
         })
     }
 
-    /// Restarts the deadlines of a member's other units after an answer: it can begin with them
-    /// only now.
+    /// Restarts the deadlines of a member's other work units after a response, because it can start
+    /// them only now.
     pub(super) fn on_member_free(&mut self, member: NodeId, now: Micros) {
         let attempts = self.shares.iter_mut().flat_map(|share| &mut share.attempts);
         for attempt in attempts.filter(|attempt| attempt.to == member && !attempt.ended) {
@@ -255,14 +265,14 @@ impl OpenJob {
         }
     }
 
-    /// Compares an answer, for which [`Self::find_attempt`] has found the unit, with the first one
-    /// of its share.
-    pub(super) fn take_answer(&mut self, answer: &UnitAnswer) -> AnswerCheck {
-        let unit = &answer.echo;
+    /// Records a result and compares it with the first one of its share. [`Self::find_attempt`]
+    /// must have found its work unit.
+    pub(super) fn take_answer(&mut self, response: &UnitAnswer) -> AnswerCheck {
+        let unit = &response.echo;
         let share = &mut self.shares[unit.share as usize];
         share.attempts[unit.attempt as usize - 1].ended = true;
         let Some((first_member, first)) = &share.answer else {
-            share.answer = Some((answer.executor, answer.result.clone()));
+            share.answer = Some((response.executor, response.result.clone()));
             return match share.state {
                 ShareState::RunningHere | ShareState::DoneHere => AnswerCheck::Known,
                 ShareState::Waiting | ShareState::Sent | ShareState::GivenUp => {
@@ -271,24 +281,27 @@ impl OpenJob {
                 }
             };
         };
-        if *first == answer.result {
+        if *first == response.result {
             return AnswerCheck::Known;
         }
-        let answers = [(*first_member, first.clone()), (answer.executor, answer.result.clone())];
-        let was_kept = !std::mem::replace(&mut share.disputed, true);
+        let results =
+            [(*first_member, first.clone()), (response.executor, response.result.clone())];
+        let was_stored = !std::mem::replace(&mut share.disputed, true);
         let transactions = self.block.hashes(&share.part);
-        let evidence = Box::new(Evidence { fence: self.fence, transactions, answers });
-        AnswerCheck::Differs { evidence, was_kept }
+        let evidence = Box::new(Evidence { fence: self.fence, transactions, answers: results });
+        AnswerCheck::Differs { evidence, was_kept: was_stored }
     }
 
-    /// Ends an attempt without an answer. Returns whether its share now has no unit left.
+    /// Ends an attempt without a result. Returns whether its share now has no outstanding work
+    /// unit.
     pub(super) fn end_attempt(&mut self, unit: &UnitId) -> bool {
         let share = &mut self.shares[unit.share as usize];
         share.attempts[unit.attempt as usize - 1].ended = true;
         share.is_awaited() && share.attempts.iter().all(|attempt| attempt.ended)
     }
 
-    /// The late members, each with all shares that it has: it has not begun with the rest.
+    /// Returns the members that have missed a deadline, each with all its pending shares, because
+    /// it has not started the others either.
     pub(super) fn late_members(&self, now: Micros) -> BTreeMap<NodeId, Vec<u32>> {
         let late = self.pending_shares().filter(|(_, attempt)| self.deadline(attempt) <= now);
         let mut shares: BTreeMap<_, _> = late.map(|(_, late)| (late.to, Vec::new())).collect();
@@ -298,25 +311,25 @@ impl OpenJob {
         shares
     }
 
-    /// Notes that this node has nothing left to do; from now on members may be late. Each unit gets
-    /// the longer of two timeouts: what `timeout_us` gives for the member and the cost of its units
-    /// up to there, and what this node would need for all missing shares (`alone_us`, by cost), so
-    /// that waiting at most doubles the time.
+    /// Records that this node has no share left to run; from now on work units may time out. Each
+    /// gets the longer of two timeouts: `timeout_us` for the member and the cumulative cost of its
+    /// work units, and the time that this node would need for all missing shares (`local_us` of
+    /// their cost), so that waiting at most doubles the time.
     pub(super) fn on_node_idle(
         &mut self,
         now: Micros,
         timeout_us: impl Fn(NodeId, u64) -> u64,
-        alone_us: impl Fn(u64) -> u64,
+        local_us: impl Fn(u64) -> u64,
     ) {
         self.is_node_idle = true;
         let missing = self.shares.iter().filter(|share| share.is_awaited());
-        let alone_us = alone_us(missing.map(|share| share.cost_us).fold(0, u64::saturating_add));
+        let local_us = local_us(missing.map(|share| share.cost_us).fold(0, u64::saturating_add));
         let mut costs: BTreeMap<NodeId, u64> = BTreeMap::new();
         for share in self.shares.iter_mut().filter(|share| share.is_awaited()) {
             let Some(attempt) = share.attempts.last_mut() else { continue };
             let cost_us = costs.entry(attempt.to).or_default();
             *cost_us = cost_us.saturating_add(share.cost_us);
-            let rest_us = now.since(attempt.sent_at).saturating_add(alone_us).min(TIMEOUT_US_MAX);
+            let rest_us = now.since(attempt.sent_at).saturating_add(local_us).min(TIMEOUT_US_MAX);
             let timeout_us = timeout_us(attempt.to, *cost_us).max(rest_us);
             attempt.timeout_us = attempt.timeout_us.max(timeout_us);
         }
@@ -326,10 +339,10 @@ impl OpenJob {
         self.pending_shares().map(|(_, attempt)| self.deadline(attempt)).min()
     }
 
-    /// The awaited shares, each with its latest unit.
+    /// Returns the awaited shares, each with its latest work unit.
     fn pending_shares(&self) -> impl Iterator<Item = (u32, &SentUnit)> {
-        let unanswered = (0..).zip(&self.shares).filter(|(_, share)| share.is_awaited());
-        unanswered.filter_map(|(at, share)| Some((at, share.attempts.last()?)))
+        let awaited = (0..).zip(&self.shares).filter(|(_, share)| share.is_awaited());
+        awaited.filter_map(|(index, share)| Some((index, share.attempts.last()?)))
     }
 
     fn deadline(&self, attempt: &SentUnit) -> Micros {
@@ -344,7 +357,7 @@ impl OpenJob {
         self.shares.iter().all(|share| !share.is_awaited() && share.state != ShareState::Waiting)
     }
 
-    /// Whether a member may still answer, or this node is still working on a share.
+    /// Whether a member may still respond, or this node is still working on a share.
     pub(super) fn expects_answers(&self) -> bool {
         let mut attempts = self.shares.iter().flat_map(|share| &share.attempts);
         self.own_load() > 0 || attempts.any(|attempt| !attempt.ended)
@@ -352,7 +365,7 @@ impl OpenJob {
 }
 
 impl OpenShare {
-    /// Whether the share was sent to a member that has not answered.
+    /// Whether the share was sent to a member that has not returned a result.
     fn is_awaited(&self) -> bool {
         self.answer.is_none() && self.state == ShareState::Sent
     }

@@ -1,6 +1,6 @@
-//! How fast members run, relative to this node on the same block. If this node took longer than
-//! predicted for its own shares, the prediction was wrong, and the other members are neither slow
-//! nor late.
+//! Measures how fast members execute, relative to this node on the same block. If this node took
+//! longer than predicted for its own shares, the prediction was wrong, and the other members are
+//! neither slow nor late.
 
 use super::{
     JobId,
@@ -12,15 +12,16 @@ use blockraft_primitives::NodeId;
 #[derive(Debug, Default)]
 pub(super) struct SpeedSamples {
     job: Option<JobId>,
-    /// Answers that came before this node had done a share of its own.
+    /// Remote run times that arrived before this node had finished a local share.
     waiting: Vec<RunSample>,
     /// The actual and predicted run times of this node's own shares, in microseconds.
     own: Option<(u64, u64)>,
-    /// The value of `own` from the last job whose own shares ran long enough to measure.
+    /// The actual and predicted local run times of the last job whose local shares ran long enough
+    /// to measure.
     reference: Option<(u64, u64)>,
 }
 
-/// Run time of one unit.
+/// The measured run time of one work unit on a member.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RunSample {
     pub(super) node: NodeId,
@@ -30,29 +31,30 @@ pub(super) struct RunSample {
 }
 
 impl SpeedSamples {
-    /// Starts over for a new job.
+    /// Resets the samples for a new job.
     pub(super) fn begin(&mut self, job: JobId) {
         self.job = Some(job);
         self.waiting.clear();
         self.own = None;
     }
 
-    /// Records what a share of a job, which may be closed by now, took this node and was predicted
-    /// to take.
+    /// Records the actual and the predicted run time of a local share. Its job may be closed by
+    /// now.
     pub(super) fn record_own(
         &mut self,
         job: JobId,
-        (took_us, predicted_us): (u64, u64),
+        elapsed_us: u64,
+        predicted_us: u64,
         workers: &mut WorkerTable,
     ) {
         if self.job != Some(job) {
             return;
         }
-        let (took_before_us, predicted_before_us) = self.own.unwrap_or_default();
-        let took_us = took_before_us.saturating_add(took_us);
+        let (elapsed_before_us, predicted_before_us) = self.own.unwrap_or_default();
+        let elapsed_us = elapsed_before_us.saturating_add(elapsed_us);
         let predicted_us = predicted_before_us.saturating_add(predicted_us);
-        self.own = Some((took_us, predicted_us));
-        if took_us.min(predicted_us) > 0 && took_us.max(predicted_us) >= SAMPLE_RUN_US_MIN {
+        self.own = Some((elapsed_us, predicted_us));
+        if elapsed_us.min(predicted_us) > 0 && elapsed_us.max(predicted_us) >= SAMPLE_RUN_US_MIN {
             self.reference = self.own;
         }
         for sample in std::mem::take(&mut self.waiting) {
@@ -60,7 +62,7 @@ impl SpeedSamples {
         }
     }
 
-    /// Records a member's answer.
+    /// Records the run time that a member reported with its result.
     pub(super) fn record_answer(
         &mut self,
         sample: RunSample,
@@ -76,8 +78,8 @@ impl SpeedSamples {
 
     /// Corrects a predicted cost by the error of this node's last predictions.
     pub(super) fn corrected_us(&self, cost_us: u64) -> u64 {
-        let (took, predicted) = self.reference.unwrap_or((1, 1));
-        let cost_us = u128::from(cost_us) * u128::from(took) / u128::from(predicted);
+        let (elapsed, predicted) = self.reference.unwrap_or((1, 1));
+        let cost_us = u128::from(cost_us) * u128::from(elapsed) / u128::from(predicted);
         u64::try_from(cost_us).unwrap_or(u64::MAX)
     }
 

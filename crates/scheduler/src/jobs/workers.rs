@@ -1,4 +1,4 @@
-//! Per-member records: speed, outstanding units, and eligibility for work.
+//! Per-member records: speed, outstanding work units, and eligibility for work.
 //!
 //! A late member gets work again after its response, and a failed one after it has responded to a
 //! probe.
@@ -11,35 +11,38 @@ use blockraft_primitives::{
 };
 use std::collections::{BTreeMap, VecDeque};
 
-/// Assumed round trip to a member before one was measured, microseconds.
+/// Assumed round trip to a member before one was measured, in microseconds.
 const OVERHEAD_US_DEFAULT: u64 = 1_000;
-/// Round trips kept for each member; with this few, the 99th percentile is the longest.
+/// Number of round-trip times retained for each member; with this few, the 99th percentile is the
+/// longest.
 const SAMPLE_COUNT_MAX: usize = 64;
 /// A new measurement has the weight 1 / `SMOOTHING`.
 const SMOOTHING: u64 = 8;
-/// Slowness of a member that is as fast as this node.
+/// Relative run time of a member that is as fast as this node, in permille.
 const EQUAL_PERMILLE: u64 = 1_000;
-/// Shorter runs say nothing about speed.
+/// Minimum run time from which a member's speed is estimated, in microseconds.
 pub(super) const SAMPLE_RUN_US_MIN: u64 = 500;
-/// Pause after a member's first failure; doubles with each further one.
+/// Time for which a member gets no work after its first failure, in microseconds. It doubles with
+/// each further failure.
 const EXCLUSION_US: u64 = 250_000;
-/// The longest pause is this many doublings.
+/// Maximum number of times that a failed member's backoff doubles.
 const EXCLUSION_DOUBLINGS_MAX: u32 = 7;
-/// The longest pause of an owner of partitions is this many doublings, so that it gets them back
-/// soon after a restart.
+/// Maximum number of times that the backoff of a partition owner doubles. It is low, so that the
+/// owner regains its partitions soon after a restart.
 const OWNER_EXCLUSION_DOUBLINGS_MAX: u32 = 2;
-/// A slower member gets no work: the little that it would do is not worth the wait.
+/// Maximum relative run time of a member that gets work, in permille. A slower one would contribute
+/// too little to be worth waiting for.
 const SLOWNESS_PERMILLE_MAX: u64 = 8_000;
 /// The factor by which one probe can raise a member's slowness. The cost of a probe is only a guess
 /// if this node has never run its kind of call.
 const PROBE_SLOWDOWN_MAX: u64 = 4;
-/// Time without a unit after which a member is probed.
+/// Time without a work unit after which a member is probed.
 const PROBE_INTERVAL_US: u64 = 1_000_000;
 
 /// How a member's speed affects its work and its deadlines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Patience {
-    /// Both follow its measured speed.
+    /// A member's work and deadlines follow its measured speed.
     Adaptive,
     /// Every member counts as equally fast, and has the longest allowance for a round trip.
     Owners,
@@ -47,7 +50,7 @@ pub(super) enum Patience {
     Measuring,
 }
 
-/// A record for each member.
+/// The speed, failures and outstanding work units of each other member.
 #[derive(Clone, Debug)]
 pub(super) struct WorkerTable {
     records: BTreeMap<NodeId, WorkerRecord>,
@@ -58,15 +61,15 @@ pub(super) struct WorkerTable {
 
 #[derive(Clone, Debug)]
 struct WorkerRecord {
-    /// The latest round trips without the run, microseconds.
+    /// The latest round-trip times, excluding execution, in microseconds.
     round_trips: VecDeque<u64>,
-    /// The running mean of those round trips, microseconds.
+    /// The running mean of the round-trip times, in microseconds.
     overhead_us: u64,
     slowness_permille: u64,
     failures: u32,
     excluded_until: Option<Micros>,
     contacted_at: Option<Micros>,
-    /// Units without a reply, also those that are no longer awaited.
+    /// Work units without a response, including those that are no longer awaited.
     units: Vec<UnitId>,
 }
 
@@ -86,8 +89,8 @@ impl Default for WorkerRecord {
 
 impl WorkerTable {
     /// Creates an empty table.
-    pub(super) const fn new(patience: Patience) -> Self {
-        Self { records: BTreeMap::new(), patience, silent_predecessor: None }
+    pub(super) const fn new(speed_policy: Patience) -> Self {
+        Self { records: BTreeMap::new(), patience: speed_policy, silent_predecessor: None }
     }
 
     /// Removes the records of former members.
@@ -95,10 +98,14 @@ impl WorkerTable {
         self.records.retain(|node, _| members.contains(node));
     }
 
-    /// The members that may get work now, this node (`own`) first.
-    pub(super) fn available_workers(&mut self, own: NodeId, members: &[NodeId]) -> Vec<Worker> {
-        let mut workers = vec![Worker::equal(own)];
-        for node in members.iter().filter(|node| **node != own) {
+    /// Returns the members that may get work now, this node (`local_node`) first.
+    pub(super) fn available_workers(
+        &mut self,
+        local_node: NodeId,
+        members: &[NodeId],
+    ) -> Vec<Worker> {
+        let mut workers = vec![Worker::equal(local_node)];
+        for node in members.iter().filter(|node| **node != local_node) {
             let record = self.records.entry(*node).or_default();
             if self.patience != Patience::Adaptive {
                 record.slowness_permille = EQUAL_PERMILLE;
@@ -120,12 +127,12 @@ impl WorkerTable {
             && self.records.get(&node).is_some_and(WorkerRecord::is_trusted)
     }
 
-    /// Mean round trip to a member, without the run.
+    /// Returns the mean round-trip time to a member, excluding execution.
     pub(super) fn overhead_us(&self, node: NodeId) -> u64 {
         self.records.get(&node).map_or(OVERHEAD_US_DEFAULT, |record| record.overhead_us)
     }
 
-    /// How long to wait for a member's answer before the unit is repeated elsewhere.
+    /// Returns how long to wait for a member's response before the share is reassigned.
     pub(super) fn timeout_us(&self, node: NodeId, cost_us: u64) -> u64 {
         match self.patience {
             Patience::Adaptive => {
@@ -136,37 +143,38 @@ impl WorkerTable {
         }
     }
 
-    /// The trusted member with the shortest timeout, and that timeout.
+    /// Returns the eligible member with the shortest timeout, and that timeout.
     pub(super) fn fastest_worker(
         &self,
         nodes: impl Iterator<Item = NodeId>,
         cost_us: u64,
     ) -> Option<(NodeId, u64)> {
-        let trusted = nodes.filter(|node| self.is_trusted(*node));
-        let timeouts = trusted.map(|node| (self.timeout_us(node, cost_us), node));
+        let eligible = nodes.filter(|node| self.is_trusted(*node));
+        let timeouts = eligible.map(|node| (self.timeout_us(node, cost_us), node));
         timeouts.min().map(|(timeout_us, node)| (node, timeout_us))
     }
 
-    /// The members that have had no unit for a while.
+    /// Returns the members that are due for a probe, because they have had no work unit for a
+    /// while.
     pub(super) fn probe_targets(
         &mut self,
-        own: NodeId,
+        local_node: NodeId,
         members: &[NodeId],
         now: Micros,
     ) -> Vec<NodeId> {
-        let others = members.iter().copied().filter(|node| *node != own);
+        let peers = members.iter().copied().filter(|node| *node != local_node);
         let is_due = |node: &NodeId| self.records.entry(*node).or_default().is_due_for_probe(now);
-        others.filter(is_due).collect()
+        peers.filter(is_due).collect()
     }
 
-    /// Notes that a member is sent something.
+    /// Records the time at which a work unit or a probe is sent to a member.
     pub(super) fn note_contact(&mut self, node: NodeId, now: Micros) {
         if let Some(record) = self.records.get_mut(&node) {
             record.contacted_at = Some(now);
         }
     }
 
-    /// Records a unit that is sent to a member.
+    /// Records a work unit that is sent to a member.
     pub(super) fn record_unit(&mut self, node: NodeId, unit: UnitId, now: Micros) {
         self.note_contact(node, now);
         if let Some(record) = self.records.get_mut(&node) {
@@ -174,21 +182,21 @@ impl WorkerTable {
         }
     }
 
-    /// Removes a unit that has ended. Returns whether the member had it.
+    /// Removes a work unit that has ended. Returns whether the member had it.
     pub(super) fn finish_unit(&mut self, node: NodeId, unit: &UnitId) -> bool {
         let Some(record) = self.records.get_mut(&node) else { return false };
-        let at = record.units.iter().position(|known| known == unit);
-        at.map(|at| record.units.swap_remove(at)).is_some()
+        let position = record.units.iter().position(|known| known == unit);
+        position.map(|position| record.units.swap_remove(position)).is_some()
     }
 
-    /// Whether a member is busy with units of other jobs than `except`.
+    /// Whether a member is busy with work units of any job other than `except`.
     pub(super) fn has_units(&self, node: NodeId, except: Option<JobId>) -> bool {
         let is_other = |unit: &UnitId| Some(unit.job) != except;
         self.records.get(&node).is_some_and(|record| record.units.iter().any(is_other))
     }
 
-    /// Readmits a member that has answered a probe, which would have taken this node `cost_us`. The
-    /// measurement counts for half: the older ones are out of date.
+    /// Readmits a member that has responded to a probe, which would have taken this node `cost_us`.
+    /// The measurement gets half the weight, because the older ones are out of date.
     pub(super) fn record_probe(
         &mut self,
         node: NodeId,
@@ -204,14 +212,14 @@ impl WorkerTable {
         }
         record.add_round_trip(overhead_us);
         record.overhead_us = record.overhead_us.midpoint(overhead_us);
-        let known = record.slowness_permille;
+        let previous = record.slowness_permille;
         record.slowness_permille = match slowness_permille(run_us, cost_us) {
-            Some(slowness) => known.midpoint(slowness).min(known * PROBE_SLOWDOWN_MAX),
-            None => known.min(smooth(known, EQUAL_PERMILLE)),
+            Some(slowness) => previous.midpoint(slowness).min(previous * PROBE_SLOWDOWN_MAX),
+            None => previous.min(smooth(previous, EQUAL_PERMILLE)),
         };
     }
 
-    /// Records the round trip of an answer, which came in time or too late.
+    /// Records the round-trip time of a response, whether it arrived in time or late.
     pub(super) fn record_answer(
         &mut self,
         node: NodeId,
@@ -234,13 +242,13 @@ impl WorkerTable {
     /// Records that a member took `run_us` for what would have taken this node `cost_us`.
     pub(super) fn record_speed(&mut self, node: NodeId, run_us: u64, cost_us: u64, in_time: bool) {
         let Some(record) = self.records.get_mut(&node) else { return };
-        let known = record.slowness_permille;
+        let previous = record.slowness_permille;
         record.slowness_permille = match slowness_permille(run_us, cost_us) {
-            // A late answer has cost a wait, which must not happen again.
-            Some(slowness) if !in_time => known.max(slowness),
-            Some(slowness) => smooth(known, slowness),
-            // The share was too small to tell: the next one may be a little larger.
-            None => known.min(smooth(known, EQUAL_PERMILLE)),
+            // A late response has delayed a block, which must not happen again.
+            Some(slowness) if !in_time => previous.max(slowness),
+            Some(slowness) => smooth(previous, slowness),
+            // The share was too small to measure: the next one may be a little larger.
+            None => previous.min(smooth(previous, EQUAL_PERMILLE)),
         };
     }
 
@@ -251,9 +259,9 @@ impl WorkerTable {
             Patience::Owners => OWNER_EXCLUSION_DOUBLINGS_MAX,
             Patience::Adaptive | Patience::Measuring => EXCLUSION_DOUBLINGS_MAX,
         };
-        let pause_us = EXCLUSION_US << record.failures.min(doublings_max);
+        let backoff_us = EXCLUSION_US << record.failures.min(doublings_max);
         record.failures += 1;
-        record.excluded_until = Some(now.after(pause_us));
+        record.excluded_until = Some(now.after(backoff_us));
     }
 
     /// Ends a member's exclusion.
@@ -295,7 +303,8 @@ impl WorkerRecord {
     }
 }
 
-/// Slowness of a run against this node; `None` if the run was too short to tell.
+/// Returns a run time relative to this node's, in permille; `None` if the run was too short to
+/// measure.
 fn slowness_permille(run_us: u64, cost_us: u64) -> Option<u64> {
     let slowness = run_us.saturating_mul(1000) / cost_us.max(1);
     (run_us.max(cost_us) >= SAMPLE_RUN_US_MIN)
@@ -341,7 +350,7 @@ mod tests {
         let mut workers = table();
         workers.record_speed(2, 200_000, 10_000, false);
         assert_eq!(slowness(&workers), 20_000);
-        // A share that is too small to tell lowers the slowness, a larger one measures it.
+        // A share that is too small to measure lowers the slowness, a larger one measures it.
         workers.record_speed(2, 400, 20, true);
         assert!(slowness(&workers) < 18_000);
         (0..60).for_each(|_| workers.record_speed(2, 1_000, 1_000, true));
@@ -375,8 +384,8 @@ mod tests {
         workers.note_contact(2, Micros(PROBE_INTERVAL_US));
         workers.record_probe(2, 3_000, 2_000, 2_000);
         assert_eq!(nodes(&mut workers), [1, 2, 3]);
-        // The next failure excludes it for longer all the same, until a share that counts was
-        // answered in time.
+        // The next failure excludes it for longer nevertheless, until it completes a real share in
+        // time.
         workers.record_failure(2, Micros(PROBE_INTERVAL_US));
         let later = PROBE_INTERVAL_US + EXCLUSION_US * 5;
         assert_eq!(due(&mut workers, PROBE_INTERVAL_US + EXCLUSION_US * 2 - 1), [0; 0]);

@@ -13,7 +13,7 @@ use alloy_primitives::{
 use blockraft_primitives::Transaction;
 use std::cell::RefCell;
 
-/// A partition that a group may be anchored at.
+/// The partition of one of a group's accounts, whose owner may execute the group.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Anchor {
     pub(super) partition: PartitionId,

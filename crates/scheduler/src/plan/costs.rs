@@ -7,11 +7,11 @@ use alloy_primitives::Address;
 use blockraft_primitives::{Transaction, limits::PREDICTED_KIND_COUNT_MAX};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Assumed time for 1000 gas before one was measured, nanoseconds.
+/// Assumed time for 1000 gas before any call was measured, in nanoseconds.
 const NS_PER_KILOGAS: u64 = 250;
-/// Gas of a transfer to an account without code.
+/// Gas used by a value transfer to an account without code.
 pub(super) const TRANSFER_GAS: u64 = 21_000;
-/// Most gas that an unknown call is predicted to use.
+/// Maximum gas that an unknown call is predicted to use.
 const UNKNOWN_GAS_MAX: u64 = 150_000;
 /// Approximate number of transactions from which a local block's work is estimated.
 const SAMPLED_COUNT: usize = 64;
@@ -19,14 +19,15 @@ const SAMPLED_COUNT: usize = 64;
 const CALLS_PER_KIND_MIN: usize = 8;
 /// Each recorded local block removes 1 / `STALE_MEMORY` of its kinds' stale rates.
 const STALE_MEMORY: u64 = 64;
-/// Approximate number of transactions of a measurement whose kinds are corrected.
+/// Approximate number of transactions that are sampled from a measured share to update the costs of
+/// their kinds.
 const CALIBRATED_COUNT: usize = 256;
 /// In the long run, a new measurement has the weight 1 / `SMOOTHING`.
 const SMOOTHING: u64 = 8;
 /// Minimum part of the elapsed time that counts as CPU time. A coarse CPU clock reports zero for a
 /// short run.
 const CPU_PERMILLE_MIN: u64 = 50;
-/// Greatest predicted cost of a transaction, nanoseconds.
+/// Maximum predicted cost of a transaction, in nanoseconds.
 const COST_NS_MAX: u64 = 20_000_000_000;
 
 /// The predicted cost of a transaction.
@@ -44,16 +45,16 @@ pub(super) struct Cost {
 /// The kind of a transaction. Transactions of one kind do the same with different arguments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum CallKind {
-    /// Value without a call.
+    /// A value transfer without input.
     Transfer,
-    /// A contract is made.
+    /// A contract creation.
     Create,
-    /// Callee and the first four bytes of the input, padded with zeros.
+    /// A call, identified by its callee and the first four bytes of the input, padded with zeros.
     Call(Address, [u8; 4]),
 }
 
 impl CallKind {
-    /// The kind of a transaction.
+    /// Returns the kind of a transaction.
     fn of(tx: &Transaction) -> Self {
         match tx.to() {
             None => Self::Create,
@@ -80,14 +81,14 @@ pub(super) fn has_few_kinds(transactions: &[Transaction]) -> bool {
 #[derive(Clone, Copy, Debug, Default)]
 struct RunningMean {
     value: u64,
-    /// Up to [`SMOOTHING`].
+    /// Number of measurements so far, capped at [`SMOOTHING`].
     count: u64,
 }
 
 impl RunningMean {
-    /// Adds a measurement. The first one counts in full, the next ones for their part, and none can
-    /// raise the mean by more than a limited factor: a machine that paused must not change the
-    /// whole plan.
+    /// Adds a measurement. The first one has full weight, later ones a proportional weight, and
+    /// none can raise the mean by more than a limited factor: a machine that paused must not change
+    /// the whole plan.
     fn add(&mut self, sample: u128) {
         self.count = (self.count + 1).min(SMOOTHING);
         let ceiling = match self.count {
@@ -120,8 +121,8 @@ impl GasRate {
     }
 }
 
-#[derive(Clone, Debug, Default)]
 /// The measurements of one kind of call.
+#[derive(Clone, Debug, Default)]
 struct CallProfile {
     /// Gas used by the latest call.
     gas: u64,
@@ -130,15 +131,15 @@ struct CallProfile {
     cpu_ns: RunningMean,
     /// The recent rate of stale outcomes in distributed blocks.
     stale_permille: u64,
-    /// When the kind was last used, to drop the oldest.
+    /// The logical time of the kind's last use, by which the oldest profiles are evicted.
     used_at: u64,
 }
 
-/// The measurements of recently seen kinds.
+/// Predicts transaction costs from the measurements of recently seen kinds of calls.
 #[derive(Clone, Debug, Default)]
 pub(super) struct CostModel {
     profiles: BTreeMap<CallKind, CallProfile>,
-    /// For kinds that only other members have run.
+    /// The time per gas, which predicts kinds that only other members have executed.
     rate: GasRate,
     clock: u64,
 }
@@ -174,20 +175,21 @@ impl CostModel {
             self.make_room();
         }
         let profile = self.profiles.entry(kind).or_default();
-        (profile.used_at, profile.gas) = (self.clock, gas_used);
+        profile.used_at = self.clock;
+        profile.gas = gas_used;
     }
 
     /// Updates the stale rates of known kinds with the transactions of a distributed block, and
-    /// whether each outcome was kept.
+    /// whether each outcome passed validation.
     pub(super) fn record_outcomes<'a>(
         &mut self,
         outcomes: impl Iterator<Item = (&'a Transaction, bool)>,
     ) {
         let mut counts: BTreeMap<CallKind, (u64, u64)> = BTreeMap::new();
-        for (tx, is_kept) in outcomes {
+        for (tx, is_valid) in outcomes {
             let (all, stale) = counts.entry(CallKind::of(tx)).or_default();
             *all += 1;
-            *stale += u64::from(!is_kept);
+            *stale += u64::from(!is_valid);
         }
         for (kind, (all, stale)) in counts {
             if let Some(profile) = self.profiles.get_mut(&kind) {
@@ -329,13 +331,13 @@ mod tests {
         model.calibrate([&known, &value].into_iter(), unthrottled(4 * 50 * NS_PER_KILOGAS + 4_000));
         assert_eq!(model.predict(&unknown).run_ns, 4 * 80 * NS_PER_KILOGAS);
         assert_eq!(model.predict(&known).run_ns, 4 * 50 * NS_PER_KILOGAS);
-        // Once it has been run here, that counts.
+        // A local measurement replaces the estimate from gas.
         model.calibrate([&unknown].into_iter(), unthrottled(7_000));
         assert_eq!(model.predict(&unknown).run_ns, 7_000);
     }
 
-    /// One kind was measured while the machine was busy: run together with others it comes back to
-    /// where its gas is.
+    /// One kind was measured while the machine was busy. When it runs together with others, its
+    /// estimate converges to what its gas implies.
     #[test]
     fn equally_expensive_call_types_converge_to_equal_cost_estimates() {
         let mut model = CostModel::default();

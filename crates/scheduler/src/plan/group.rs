@@ -22,23 +22,23 @@ pub(super) struct Conflicts {
     unplanned: Vec<usize>,
 }
 
-/// Transactions that one thread runs.
+/// Transactions that are predicted to conflict, and therefore run on one thread.
 #[derive(Debug, Default)]
 pub(super) struct Group {
     pub(super) cost_ns: u64,
-    /// Ascending indices in the block.
+    /// Indices of the group's transactions in the block, ascending.
     pub(super) indices: Vec<usize>,
 }
 
 impl Conflicts {
-    /// Takes the key fingerprints and the cost of each transaction.
+    /// Builds the conflicts from the key fingerprints and the cost of each transaction.
     pub(super) fn new(fingerprints: &Lists, costs_ns: Vec<u64>) -> Self {
         let mut numbers: HashMap<u32, u32> =
             HashMap::with_capacity_and_hasher(costs_ns.len(), Default::default());
         let mut keys = Lists::default();
         let mut key_costs_ns = Vec::new();
-        for (own, cost_ns) in fingerprints.iter().zip(&costs_ns) {
-            keys.push(own.iter().map(|fingerprint| {
+        for (tx_fingerprints, cost_ns) in fingerprints.iter().zip(&costs_ns) {
+            keys.push(tx_fingerprints.iter().map(|fingerprint| {
                 let key = *numbers.entry(*fingerprint).or_insert_with(|| {
                     key_costs_ns.push(0);
                     key_costs_ns.len() as u32 - 1
@@ -118,7 +118,8 @@ impl Conflicts {
             for key in keys {
                 let writer = writers[*key as usize].get_or_insert(share);
                 if *writer != share {
-                    (*writer, is_stale) = (SEVERAL, true);
+                    *writer = SEVERAL;
+                    is_stale = true;
                 }
             }
             stale_ns += u64::from(is_stale) * cost_ns;

@@ -22,7 +22,7 @@ const SEARCHED_BYTES_MAX: usize = 8 * 1024;
 /// The part of a call that a hint combines with the call's kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Feature {
-    /// Nothing, in a call without address arguments.
+    /// The callee and selector alone, in a call without address arguments.
     Callee,
     /// The sender, an address argument or a pair of them, with its fingerprint.
     Address(u32),
@@ -41,7 +41,7 @@ impl Feature {
     }
 }
 
-/// A hint that occurs in a block.
+/// A feature of calls in a block that may predict which locations they write.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Hint {
     pub(super) id: u64,
@@ -66,19 +66,19 @@ impl BlockHints {
     pub(super) fn new<'a>(transactions: impl Iterator<Item = &'a Transaction>) -> Self {
         let Self { mut distinct, mut by_transaction } = Self::default();
         let mut positions: HashMap<u64, u32> = HashMap::default();
-        let mut own = Vec::new();
+        let mut tx_hints = Vec::new();
         for tx in transactions {
             visit_hints(tx, |hint| {
                 let position = *positions.entry(hint.id).or_insert_with(|| {
                     distinct.push(hint);
                     distinct.len() as u32 - 1
                 });
-                if !own.contains(&position) {
-                    own.push(position);
+                if !tx_hints.contains(&position) {
+                    tx_hints.push(position);
                     distinct[position as usize].call_count += 1;
                 }
             });
-            by_transaction.push(own.drain(..));
+            by_transaction.push(tx_hints.drain(..));
         }
         Self { distinct, by_transaction }
     }

@@ -18,16 +18,17 @@ const SHARES_PER_THREAD_MAX: u64 = 8;
 /// The delay that is accepted to keep a group on an owner, in percent of an equal share.
 const OWNER_SLACK_PERCENT: u64 = 10;
 
-/// The workers that a block is placed on.
+/// Places a block's groups of transactions on workers.
 #[derive(Debug)]
 pub(super) struct Placer<'a> {
-    /// This node is the first.
+    /// The available workers, beginning with this node.
     pub(super) workers: &'a [Worker],
     /// Number of shares that each worker runs at a time.
     pub(super) threads: u64,
     /// The time that the first worker needs for other duties.
     pub(super) reserved_ns: u64,
-    /// `None` if the workers are threads, which own no partitions.
+    /// The partition owners that may run each group; `None` if the workers are threads, which own
+    /// no partitions.
     pub(super) anchors: Option<&'a Anchors<'a>>,
     /// Whether groups stay with an owner regardless of its load.
     pub(super) is_binding: bool,
@@ -107,8 +108,8 @@ impl Placer<'_> {
     }
 
     /// Packs a worker's groups into shares of similar cost, the most expensive first. Shares beyond
-    /// one per thread wait in a queue, from which a faster worker can take them; a binding
-    /// placement therefore has none.
+    /// one per thread wait in a queue, from which a faster worker can take them; a strict placement
+    /// by partition therefore has none.
     fn pack(&self, node: NodeId, mut groups: Vec<Group>) -> Vec<Share> {
         let total_ns: u64 = groups.iter().map(|group| group.cost_ns).sum();
         let slots = self.threads.min(UNIT_QUEUE_LEN_MAX as u64);

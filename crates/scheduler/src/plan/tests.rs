@@ -61,8 +61,8 @@ pub(super) const fn unthrottled(wall_ns: u64) -> RunTime {
 fn measured(tx: Transaction, gas: u64, time: RunTime) -> Planner {
     let mut planner = Planner::default();
     let gas_used = vec![(0, gas)];
-    let own = vec![(vec![0], time)];
-    planner.learn(&[tx], &BlockFeedback { gas_used, own, ..BlockFeedback::default() });
+    let local_runs = vec![(vec![0], time)];
+    planner.learn(&[tx], &BlockFeedback { gas_used, own: local_runs, ..BlockFeedback::default() });
     planner
 }
 
@@ -78,7 +78,8 @@ fn plan(
     planner: &Planner,
     transactions: &[Transaction],
     workers: &[Worker],
-    (mode, threads): (PlanMode, usize),
+    mode: PlanMode,
+    threads: usize,
 ) -> Result<Plan, LocalReason> {
     let options = PlanOptions {
         map: &map_of(workers),
@@ -97,11 +98,11 @@ fn count_on(plan: &Plan, node: NodeId) -> usize {
 #[test]
 fn independent_calls_are_split_in_proportion_to_worker_speed() {
     let mut workers = workers(3, 500_000);
-    let even = plan(&heavy_planner(), &calls(300), &workers, (PlanMode::IfFaster, 1)).unwrap();
+    let even = plan(&heavy_planner(), &calls(300), &workers, PlanMode::IfFaster, 1).unwrap();
     assert!((1..=3).all(|node| (80..=120).contains(&count_on(&even, node))));
     assert!(even.groups.iter().flatten().filter(|group| group.anchor.is_some()).count() > 250);
     workers[2].slowness_permille = 8_000;
-    let uneven = plan(&heavy_planner(), &calls(300), &workers, (PlanMode::IfFaster, 1)).unwrap();
+    let uneven = plan(&heavy_planner(), &calls(300), &workers, PlanMode::IfFaster, 1).unwrap();
     assert!((10..25).contains(&count_on(&uneven, 3)));
 }
 
@@ -116,7 +117,7 @@ fn block_runs_on_the_leader_when_distribution_would_not_be_faster() {
         (light_planner, calls(2_000), workers(3, 0), 1, LocalReason::NoGain),
     ];
     for (planner, block, workers, threads, reason) in rows {
-        assert_eq!(plan(&planner, &block, &workers, (PlanMode::IfFaster, threads)), Err(reason));
+        assert_eq!(plan(&planner, &block, &workers, PlanMode::IfFaster, threads), Err(reason));
     }
 }
 
@@ -125,7 +126,7 @@ fn plain_transfers_run_on_the_leader_even_if_it_is_slow() {
     let block = payments(2_000);
     let plan_after = |gas, run_ns| {
         let planner = measured(block[0].clone(), gas, unthrottled(run_ns));
-        plan(&planner, &block, &workers(3, 500_000), (PlanMode::IfFaster, 1))
+        plan(&planner, &block, &workers(3, 500_000), PlanMode::IfFaster, 1)
     };
     for run_ns in [1_500, 15_000, 150_000] {
         assert_eq!(plan_after(21_000, run_ns), Err(LocalReason::NoGain), "{run_ns} ns");
@@ -140,7 +141,7 @@ fn cpu_throttling_does_not_change_work_distribution_decisions() {
         for cpu_permille in [1000, 250, 50] {
             let time = RunTime { wall_ns: cpu_ns * 1000 / cpu_permille, cpu_permille };
             let mut planner = measured(call(0, &[]), 35_000, time);
-            let shared = plan(&planner, &block, &workers(3, 500_000), (PlanMode::IfFaster, 1));
+            let shared = plan(&planner, &block, &workers(3, 500_000), PlanMode::IfFaster, 1);
             let local = planner.plan_local(&block, Distribution::Auto, 1);
             assert_eq!([shared.is_ok(), local.record_writes], [is_heavy; 2], "{time:?}");
         }
@@ -150,7 +151,7 @@ fn cpu_throttling_does_not_change_work_distribution_decisions() {
 #[test]
 fn balanced_scheduling_splits_transactions_evenly_regardless_of_network_latency() {
     let workers = workers(3, 60_000_000);
-    let plan = plan(&Planner::default(), &payments(6), &workers, (PlanMode::Balanced, 1)).unwrap();
+    let plan = plan(&Planner::default(), &payments(6), &workers, PlanMode::Balanced, 1).unwrap();
     assert_eq!([1, 2, 3].map(|node| count_on(&plan, node)), [2, 2, 2]);
 }
 
@@ -163,7 +164,7 @@ fn scheduler_gives_a_worker_one_task_per_thread_plus_spares_if_work_can_be_rebal
         (PlanMode::Balanced, 3_000, 1, 8),
     ];
     for (mode, count, threads, expected) in rows {
-        let plan = plan(&heavy_planner(), &calls(count), &workers(3, 0), (mode, threads)).unwrap();
+        let plan = plan(&heavy_planner(), &calls(count), &workers(3, 0), mode, threads).unwrap();
         assert_eq!(plan.shares.len(), 3 * expected, "{mode:?}, {count} calls");
     }
 }
@@ -224,7 +225,8 @@ fn calls_that_name_one_address_form_a_group_wherever_it_is_in_their_input() {
 fn nested_addresses_are_assumed_to_conflict_only_after_their_kind_was_observed() {
     let batch = |from: u64, nested: u64| {
         let mut words = [B256::ZERO; 14];
-        (words[0], words[13]) = (holder(from).into_word(), holder(nested).into_word());
+        words[0] = holder(from).into_word();
+        words[13] = holder(nested).into_word();
         call(from, &words)
     };
     let block = [batch(1, 50), batch(2, 50), batch(3, 51), batch(4, 51)];
@@ -240,7 +242,7 @@ fn nested_addresses_are_assumed_to_conflict_only_after_their_kind_was_observed()
 #[test]
 fn payments_of_one_sender_are_anchored_at_their_recipients() {
     let block = Vec::from_iter((100..400).map(|to| payment(1, holder(to))));
-    let plan = plan(&Planner::default(), &block, &workers(3, 0), (PlanMode::Binding, 1)).unwrap();
+    let plan = plan(&Planner::default(), &block, &workers(3, 0), PlanMode::Binding, 1).unwrap();
     assert!((1..=3).all(|node| (70..=130).contains(&count_on(&plan, node))));
 }
 

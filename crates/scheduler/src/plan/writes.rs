@@ -1,6 +1,6 @@
 //! Predicts the locations that calls will write.
 //!
-//! Each [hint](super::hints) predicts the intersection of the write sets of its recent calls. A
+//! Each [hint](BlockHints) predicts the intersection of the write sets of its recent calls. A
 //! holder thus predicts its balance, a token pair its pool, and a token that is traded in many
 //! pools nothing.
 //!
@@ -89,14 +89,14 @@ impl WriteModel {
         };
         let exact: HashSet<u32> = transactions.iter().filter(is_exact).map(sender_key).collect();
         let mut keys = Lists::default();
-        for (tx, own) in transactions.iter().zip(hints.by_transaction.iter()) {
+        for (tx, tx_hints) in transactions.iter().zip(hints.by_transaction.iter()) {
             if format == (OutcomeFormat::Legacy { fee_recipient: tx.signer() }) {
                 keys.push([]);
                 continue;
             }
             let paid = tx.to().filter(|_| !tx.value().is_zero()).map(|to| fingerprint(to, None));
             let accounts = paid.into_iter().chain([sender_key(tx)]);
-            let hinted = own.iter().flat_map(|hint| hint_keys[*hint as usize]).copied();
+            let hinted = tx_hints.iter().flat_map(|hint| hint_keys[*hint as usize]).copied();
             keys.push(accounts.filter(|account| exact.contains(account)).chain(hinted));
         }
         let mut conflicts = Conflicts::new(&keys, costs_ns);
@@ -110,8 +110,8 @@ impl WriteModel {
     fn keys_by_hint(&self, hints: &BlockHints, costs_ns: &[u64], senders: &HashSet<u32>) -> Lists {
         let total_ns: u64 = costs_ns.iter().sum();
         let mut work_ns = vec![0; hints.distinct.len()];
-        for (own, cost_ns) in hints.by_transaction.iter().zip(costs_ns) {
-            own.iter().for_each(|hint| work_ns[*hint as usize] += cost_ns);
+        for (tx_hints, cost_ns) in hints.by_transaction.iter().zip(costs_ns) {
+            tx_hints.iter().for_each(|hint| work_ns[*hint as usize] += cost_ns);
         }
         let mut keys = Lists::default();
         for (hint, work_ns) in hints.distinct.iter().zip(work_ns) {
@@ -148,8 +148,8 @@ impl WriteModel {
         let (calls, write_sets) = write_sets(transactions, writes);
         let hints = BlockHints::new(calls.into_iter());
         let mut records: Vec<_> = hints.distinct.iter().map(|hint| self.record(hint.id)).collect();
-        for (own, written) in hints.by_transaction.iter().zip(write_sets.iter()) {
-            for hint in own {
+        for (tx_hints, written) in hints.by_transaction.iter().zip(write_sets.iter()) {
+            for hint in tx_hints {
                 records[*hint as usize].observe(hints.distinct[*hint as usize].feature, written);
             }
         }
@@ -188,12 +188,12 @@ fn write_sets<'a>(
 ) -> (Vec<&'a Transaction>, Lists) {
     let mut calls = Vec::new();
     let mut sets = Lists::default();
-    for own in writes.chunk_by(|a, b| a.0 == b.0) {
-        let Some(tx) = transactions.get(own[0].0).filter(|tx| callee(tx).is_some()) else {
+    for tx_writes in writes.chunk_by(|a, b| a.0 == b.0) {
+        let Some(tx) = transactions.get(tx_writes[0].0).filter(|tx| callee(tx).is_some()) else {
             continue;
         };
         let others =
-            own.iter().filter(|(_, address, slot)| slot.is_some() || *address != tx.signer());
+            tx_writes.iter().filter(|(_, address, slot)| slot.is_some() || *address != tx.signer());
         sets.push(others.map(|(_, address, slot)| fingerprint(*address, *slot)));
         calls.push(tx);
     }
@@ -217,13 +217,14 @@ fn sort_by_frequency(sets: &Lists) -> Lists {
     sorted
 }
 
-/// Leaves each location to the most frequent of a call's hints that predicts it. Otherwise a trader
-/// would predict its last pool, and would join that pool's group to the group of its next one.
+/// Attributes each location to the most frequent of a call's hints that predicts it. Otherwise a
+/// trader would predict its last pool, and would join that pool's group to the group of its next
+/// one.
 fn attribute_locations(hints: &BlockHints, records: &mut [Record]) {
     let mut ranked = Vec::new();
     let mut taken = Vec::new();
-    for own in hints.by_transaction.iter() {
-        ranked.extend(own.iter().map(|hint| *hint as usize));
+    for tx_hints in hints.by_transaction.iter() {
+        ranked.extend(tx_hints.iter().map(|hint| *hint as usize));
         ranked.sort_by_key(|hint| Reverse(hints.distinct[*hint].call_count));
         taken.clear();
         for hint in ranked.drain(..) {
@@ -244,7 +245,7 @@ fn classify_parameters(hints: &BlockHints, records: &[Record]) -> Vec<(u64, Reco
         if let Feature::Number(parameter) = hint.feature
             && hint.call_count >= TRUSTED_CALL_COUNT
         {
-            let is_key = matches!(record.prediction, Prediction::Writes(own) if own.len > 0);
+            let is_key = matches!(record.prediction, Prediction::Writes(set) if set.len > 0);
             *votes.entry(parameter).or_default() += if is_key { 1 } else { -1 };
         }
     }
@@ -273,7 +274,8 @@ impl Record {
             self.prediction = common.map_or(Prediction::Independent, Prediction::Writes);
         }
         if self.call_count >= WINDOW_CALL_COUNT {
-            (self.common, self.call_count) = (None, 0);
+            self.common = None;
+            self.call_count = 0;
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The bytes of messages and log entries.
+//! Tests of the encoding of peer messages and log entries.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking, in its helpers too")]
 

@@ -175,7 +175,7 @@ fn block() -> BlockEntry {
     }
 }
 
-/// Every variant, so that none can change its bytes unseen.
+/// Returns the pool errors of the first golden file, so that no encoding can change unnoticed.
 fn pool_errors() -> Vec<PoolError> {
     let n = U256::from;
     vec![
@@ -230,7 +230,7 @@ fn payload() -> PayloadEntry {
     }
 }
 
-/// As [`block`], of a fork with block access lists.
+/// Returns [`block`] with a block access list, as from Amsterdam on.
 fn amsterdam_block() -> BlockEntry {
     BlockEntry { access_list: Some(ACCESS_LIST), ..block() }
 }
@@ -239,7 +239,7 @@ fn amsterdam_payload() -> PayloadEntry {
     PayloadEntry { access_list: Some(ACCESS_LIST), ..payload() }
 }
 
-/// Opaque to the log.
+/// An encoded block access list, which the log treats as opaque bytes.
 const ACCESS_LIST: Bytes = Bytes::from_static(&hex!("c20102"));
 
 fn forkchoice() -> ForkchoiceEntry {
@@ -311,7 +311,7 @@ fn development() -> DevelopmentEntry {
     DevelopmentEntry { now_ms: 1_700_000_000_000, command: DevelopmentCommand::Edit(vec![edit]) }
 }
 
-/// No list of withdrawals is not an empty one.
+/// An absent list of withdrawals is encoded differently from an empty one.
 #[test]
 fn withdrawals_of_a_payload_may_be_absent() {
     for withdrawals in [None, Some(Vec::new())] {
@@ -523,12 +523,12 @@ fn unrecognised_bytes_are_rejected_as_messages() {
     assert_eq!(response(&[2, 1]), WireError::Kind { got: 1 });
     assert_eq!(response(&[2, 4, 1, 9]), WireError::LeftOver { left: 1 });
     assert!(matches!(response(&[2, 4, 99]), WireError::Payload(_)));
-    // A length of 2^63 verdicts is refused without room being made for them.
+    // A length of 2^63 verdicts is refused without allocating memory for them.
     let endless = [&[2, 3][..], &[0xff; 9], &[0x01]].concat();
     assert!(matches!(response(&endless), WireError::Payload(_)));
 }
 
-/// No prefix of a message is a message.
+/// No proper prefix of a message decodes.
 #[test]
 fn truncated_messages_are_refused() {
     let bytes = Request::Submit(AdmitBatch { transactions: transactions() }).encode();

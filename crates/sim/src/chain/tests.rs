@@ -1,4 +1,4 @@
-//! One scenario for each `Step` of the `replica` crate, on the simulated storage.
+//! One scenario for each [`Step`] of the `replica` crate, on the simulated storage.
 
 use super::*;
 use crate::{
@@ -34,8 +34,8 @@ fn next_position(chain: &Chain) -> LogPosition {
     LogPosition { term: 1, leader: 1, index: chain.index() + 1 }
 }
 
-/// Applies an entry as a follower, and returns its number of stored steps. Checks that a crash
-/// before any of them changes nothing.
+/// Applies an entry as a follower, and returns its number of stored steps. Checks that a member
+/// which crashes before persisting any one of them reaches the same state after its restart.
 fn apply(chain: &mut Chain, entry: impl FnOnce(&mut Chain) -> LogEntry) -> usize {
     let position = next_position(chain);
     let bytes = entry(chain).encode();
@@ -52,7 +52,7 @@ fn apply(chain: &mut Chain, entry: impl FnOnce(&mut Chain) -> LogEntry) -> usize
     count
 }
 
-/// Returns the first `N` steps of an entry, without carrying them out.
+/// Returns the first `N` steps of an entry, without applying them.
 fn steps<const N: usize>(chain: &Chain, entry: LogEntry) -> [Step; N] {
     let mut transition = Transition::new(chain, next_position(chain), entry).unwrap();
     std::array::from_fn(|_| transition.next_step(chain).unwrap())
@@ -129,7 +129,7 @@ fn payload_build_request_is_kept_even_if_its_new_head_is_rejected() {
         ..chain.reorganisation().unwrap()
     };
     let [first, last] = steps(&chain, LogEntry::NewHead(Box::new(entry)));
-    assert!(matches!(first, Step::Build(kept) if *kept == build));
+    assert!(matches!(first, Step::Build(stored) if *stored == build));
     assert!(chain.run(last).unwrap().result.unwrap().rejection().is_some());
 }
 
@@ -140,14 +140,14 @@ fn engine_payload_is_persisted_before_its_raft_entry_is_marked_applied() {
     let parent = chain.head().hash();
     let payload =
         NamedPayload { hash, parent, number: 2, block: Default::default(), access_list: None };
-    let found = steps(&chain, LogEntry::NamedPayload(Box::new(payload)));
-    assert!(matches!(found, [Step::Payload(kept), Step::Update(_)] if kept.hash == hash));
+    let entry_steps = steps(&chain, LogEntry::NamedPayload(Box::new(payload)));
+    assert!(matches!(entry_steps, [Step::Payload(stored), Step::Update(_)] if stored.hash == hash));
 }
 
 #[test]
 fn fetched_fork_state_is_persisted_before_its_raft_entry_is_marked_applied() {
-    let found = steps(&chain().0, LogEntry::BaseValues(Vec::new()));
-    assert!(matches!(found, [Step::BaseValues(_), Step::Update(_)]));
+    let entry_steps = steps(&chain().0, LogEntry::BaseValues(Vec::new()));
+    assert!(matches!(entry_steps, [Step::BaseValues(_), Step::Update(_)]));
 }
 
 #[test]

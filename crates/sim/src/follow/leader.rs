@@ -63,9 +63,9 @@ impl Leader {
                     Action::Build(..) if chain.settings().is_following() => {
                         return Err("a following leader builds a block".into());
                     }
-                    Action::Build(build, order) => {
+                    Action::Build(build, request) => {
                         self.inputs
-                            .push_back(Input::Built(build, Some(chain.build(&order, None)?)));
+                            .push_back(Input::Built(build, Some(chain.build(&request, None)?)));
                     }
                     Action::Propose { entry, .. } => entries.push(entry),
                     _ => {}
@@ -75,8 +75,8 @@ impl Leader {
         Ok(entries)
     }
 
-    /// Carries out one command of the follower, and returns the entry that it leads to. The last
-    /// entry must have been applied.
+    /// Executes one command of the [`Follower`], and returns the resulting log entry, if any. The
+    /// previous entry must have been applied.
     pub(super) fn follow(
         &mut self,
         chain: &Chain,
@@ -101,7 +101,7 @@ impl Leader {
                 upstream.id(source, number).map_or(FAILED, |id| FollowOutcome::Hash(id.hash)),
                 None,
             ),
-            FollowCommand::Import(order) => import(chain, upstream, order, rng),
+            FollowCommand::Import(request) => import(chain, upstream, request, rng),
         };
         self.refused += u64::from(matches!(outcome, FollowOutcome::Invalid { .. }));
         self.pending = Some((command, outcome));
@@ -111,13 +111,14 @@ impl Leader {
 
 const FAILED: FollowOutcome = FollowOutcome::Failed { retry_after_ms: 0 };
 
-/// Fetches and executes the blocks of an order, as the node does.
+/// Fetches the requested blocks from the upstream and executes them, as the real node does.
 fn import(
     chain: &Chain,
     upstream: &Upstream,
-    ImportOrder { source, parent, required, last }: ImportOrder,
+    request: ImportOrder,
     rng: &mut Rng,
 ) -> (FollowOutcome, Option<NewHeadEntry>) {
+    let ImportOrder { source, parent, required, last } = request;
     let mut ledger = chain.ledger.clone();
     if parent.number < ledger.head().number {
         unwind(&mut ledger, parent.number);
@@ -172,10 +173,11 @@ fn new_head(
         Some(index) => Some(payloads.get(index as usize)?.header.hash_slow()),
         None => chain.hash_at(number),
     };
-    let tip = (parent.number + payloads.len() as u64, !payloads.is_empty());
+    let tip = parent.number + payloads.len() as u64;
+    let is_tip_newer = !payloads.is_empty();
     let finalized = chain.hash_at(chain.finalized()).unwrap_or_default();
     let known = [chain.finality.safe, finalized].map(|hash| locate(chain, hash));
-    let finality = next_finality(tags, tip, known, hash_at);
+    let finality = next_finality(tags, tip, is_tip_newer, known, hash_at);
     let from = chain.ledger.head().hash();
     NewHeadEntry {
         from,

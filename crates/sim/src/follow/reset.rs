@@ -1,4 +1,4 @@
-//! Simulates a cluster that begins with imported blocks, and whose upstream is replaced by a chain
+//! Simulates a cluster that starts with imported blocks, and whose upstream is replaced by a chain
 //! with other final blocks.
 
 use super::{Cluster, MEMBER_COUNT, SETTLE_STEP_COUNT};
@@ -8,8 +8,8 @@ use crate::{
 };
 use blockraft_replica::{FINALITY_DEPTH, LocalChain};
 
-/// Runs one seed. The cluster must keep its chain and halt; the error describes what it did
-/// instead.
+/// Simulates, from one seed, a following cluster whose upstream replaces finalized blocks. The
+/// cluster must keep its chain and halt; the error describes what it did instead.
 pub fn run_upstream_reset(seed: u64) -> Result<(), String> {
     let run = || -> Result<(), Failure> {
         let mut cluster = Cluster::new(seed)?;

@@ -21,7 +21,7 @@ use std::{collections::BTreeSet, sync::Arc};
 /// The depth of the upstream's finalized block below its highest head so far.
 const FINALITY_DEPTH: u64 = 12;
 
-/// One URL's view of the chain.
+/// One URL of the simulated upstream, with its possibly stale or forged view of the chain.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Url {
     /// The blocks from height 1 on.
@@ -30,13 +30,13 @@ pub(super) struct Url {
     pub(super) is_down: bool,
 }
 
-/// The followed chain.
+/// The simulated chain that the cluster follows, and the URLs that serve it.
 #[derive(Debug)]
 pub(super) struct Upstream {
     genesis: Arc<ClusterGenesis>,
     pub(super) ledger: Ledger,
     workload: Workload,
-    /// The transactions that may not be in the chain.
+    /// All transactions generated so far. Each new block takes those that are not in the chain.
     pool: Vec<Transaction>,
     finalized: u64,
     /// The hashes of all valid blocks that were ever built.
@@ -60,7 +60,7 @@ impl Upstream {
         }
     }
 
-    /// Appends a block.
+    /// Builds a valid block on the upstream's head, and appends it.
     pub(super) fn grow(&mut self, rng: &mut Rng) -> Result<(), Failure> {
         let spec = &self.genesis.spec;
         let parent = self.ledger.head().clone();
@@ -82,9 +82,9 @@ impl Upstream {
             parent_beacon_block_root: Some(B256::ZERO),
             ..BlockAttributes::default()
         };
-        let open = self.pool.iter().filter(|tx| !self.ledger.heights.contains_key(tx.tx_hash()));
-        let open: Vec<_> = open.cloned().collect();
-        let built = build_block(spec, &*self.ledger.state, &parent, &attributes, &open)?;
+        let pending = self.pool.iter().filter(|tx| !self.ledger.heights.contains_key(tx.tx_hash()));
+        let pending: Vec<_> = pending.cloned().collect();
+        let built = build_block(spec, &*self.ledger.state, &parent, &attributes, &pending)?;
         let mut trie = self.ledger.trie();
         trie.update(&built.diff);
         let block = SealedBlock {
@@ -122,8 +122,8 @@ impl Upstream {
         Ok(())
     }
 
-    /// Lets a URL see the current chain. A lying URL changes the state root of a recent block, and
-    /// links the later ones to it.
+    /// Updates a URL's view to the current chain. A lying URL changes the state root of a recent
+    /// block, and links the later ones to it.
     pub(super) fn refresh(&mut self, url: usize, lies: bool, rng: &mut Rng) {
         let mut blocks = self.ledger.blocks.clone();
         let first = blocks.len().saturating_sub(if lies { 1 + rng.index(3) } else { 0 });
@@ -140,7 +140,8 @@ impl Upstream {
         self.urls[url] = Url { blocks, finalized: self.finalized, ..self.urls[url] };
     }
 
-    /// Returns a URL's block, other than the genesis.
+    /// Returns the block that a URL serves at a height, or `None` for the genesis or if the URL is
+    /// down.
     pub(super) fn block(&self, url: usize, number: u64) -> Option<Arc<SealedBlock>> {
         let url = Some(&self.urls[url]).filter(|url| !url.is_down)?;
         url.blocks.get(number.checked_sub(1)? as usize).cloned()
@@ -163,14 +164,14 @@ impl Upstream {
     }
 }
 
-/// Appends a block to a ledger that no member owns.
+/// Appends a block directly, without a log entry. The ledger must not be a member's.
 pub(super) fn append(ledger: &mut Ledger, block: Arc<SealedBlock>, diff: StateDiff) {
     let block = Some(CommittedBlock { block, diff: Arc::new(diff), access_list: None });
     let step = AppliedStep { block, ..AppliedStep::blank(AppliedPosition::default()) };
     ledger.write(&Write { unwind_to: None, step });
 }
 
-/// Unwinds a ledger that no member owns.
+/// Unwinds to the height `to` directly, without a log entry. The ledger must not be a member's.
 pub(super) fn unwind(ledger: &mut Ledger, to: u64) {
     let step = AppliedStep::blank(AppliedPosition::default());
     ledger.write(&Write { unwind_to: Some(to), step });

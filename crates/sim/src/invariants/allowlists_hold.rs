@@ -13,8 +13,8 @@ impl Invariant for AllowlistsHold {
         "allowlists_hold"
     }
 
-    fn check(&mut self, fact: &Fact<'_>) -> Result<(), String> {
-        let Fact::Settings { index, settings, block, pool } = fact else { return Ok(()) };
+    fn check(&mut self, observation: &Fact<'_>) -> Result<(), String> {
+        let Fact::Settings { index, settings, block, pool } = observation else { return Ok(()) };
         let lists = &settings.record().allowlists;
         if lists.is_open() {
             return Ok(());

@@ -1,5 +1,5 @@
-//! No process compacts its log past a position that a member is pulling, so that one transfer is
-//! enough.
+//! No process compacts its log past a position that a member is pulling, so that one state transfer
+//! is enough.
 
 use super::{Fact, Invariant};
 use blockraft_primitives::NodeId;
@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 #[derive(Debug, Default)]
 pub(super) struct LogIsHeld {
-    /// Index and expiry, by process and pulling member.
+    /// The log index and the expiry time of each hold, by process and pulling member.
     holds: BTreeMap<(NodeId, u64), BTreeMap<NodeId, (u64, u64)>>,
 }
 
@@ -16,14 +16,15 @@ impl Invariant for LogIsHeld {
         "log_is_held"
     }
 
-    fn check(&mut self, fact: &Fact<'_>) -> Result<(), String> {
-        match *fact {
-            Fact::Held { process, member, index, until } => {
-                self.holds.entry(process).or_default().insert(member, (index, until));
+    fn check(&mut self, observation: &Fact<'_>) -> Result<(), String> {
+        match *observation {
+            Fact::Held { process, member, index, until: expires_at } => {
+                self.holds.entry(process).or_default().insert(member, (index, expires_at));
             }
             Fact::Cut { process, index, now } => {
-                for (member, &(held, until)) in self.holds.get(&process).into_iter().flatten() {
-                    if held < index && until > now {
+                for (member, &(held, expires_at)) in self.holds.get(&process).into_iter().flatten()
+                {
+                    if held < index && expires_at > now {
                         let node = process.0;
                         return Err(format!("node {node} cuts to {index}, {member} pulls {held}"));
                     }

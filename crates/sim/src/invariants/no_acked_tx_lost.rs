@@ -1,10 +1,10 @@
 //! An acknowledged transaction ends up in exactly one block, or stays in every pool. The only
 //! exceptions are recorded ones: it was replaced by its sender, its nonce was used by another
-//! transaction, a block dropped it, it was evicted, or a test method reverted it.
+//! transaction, a block dropped it, it was evicted, or a development command reverted it.
 //!
 //! Resubmission is idempotent on any node: a transaction that was acknowledged and included is
-//! never rejected later. A request that began before the acknowledgement may be ordered before the
-//! admission, so its rejection does not count.
+//! never refused later. A request that started before the acknowledgement may be ordered before the
+//! admission, so its refusal does not count.
 
 use super::{Fact, Invariant, in_every_pool};
 use alloy_primitives::B256;
@@ -23,21 +23,21 @@ impl Invariant for NoAckedTxLost {
         "no_acked_tx_lost"
     }
 
-    fn check(&mut self, fact: &Fact<'_>) -> Result<(), String> {
-        match fact {
+    fn check(&mut self, observation: &Fact<'_>) -> Result<(), String> {
+        match observation {
             Fact::Acked { hash, at } => {
                 self.acked.entry(*hash).or_insert(*at);
             }
             Fact::Departed { hash } => {
                 self.excused.insert(*hash);
             }
-            Fact::Refused { hash, asked_at, error }
-                if self.acked.get(hash).is_some_and(|at| at <= asked_at) =>
+            Fact::Refused { hash, asked_at: requested_at, error }
+                if self.acked.get(hash).is_some_and(|at| at <= requested_at) =>
             {
                 self.refused_later.insert(*hash, error.clone());
             }
-            Fact::End(end) => {
-                let Some(chain) = end.nodes.first() else { return Ok(()) };
+            Fact::End(final_state) => {
+                let Some(chain) = final_state.nodes.first() else { return Ok(()) };
                 let mut included = BTreeMap::<B256, u64>::new();
                 for tx in chain.ledger.blocks.iter().flat_map(|block| &block.transactions) {
                     *included.entry(*tx.tx_hash()).or_default() += 1;
@@ -46,7 +46,7 @@ impl Invariant for NoAckedTxLost {
                     match included.get(hash) {
                         Some(1) => {
                             // A transaction that was replaced, and then included by a block cut
-                            // earlier, was correctly rejected in between.
+                            // earlier, was correctly refused in between.
                             if let Some(error) = self.refused_later.get(hash)
                                 && !self.excused.contains(hash)
                             {
@@ -55,7 +55,7 @@ impl Invariant for NoAckedTxLost {
                         }
                         Some(count) => return Err(format!("{hash} is in {count} blocks")),
                         None if self.excused.contains(hash) => {}
-                        None if in_every_pool(&end.nodes, hash) => {}
+                        None if in_every_pool(&final_state.nodes, hash) => {}
                         None => return Err(format!("{hash} was acknowledged and is nowhere")),
                     }
                 }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 #[derive(Debug, Default)]
 pub(super) struct NoncesContiguous {
-    /// By block hash: its height, and each sender's next nonce after it.
+    /// The height of each block and every sender's next nonce after it, by block hash.
     after: BTreeMap<B256, (u64, BTreeMap<Address, u64>)>,
 }
 
@@ -16,8 +16,8 @@ impl Invariant for NoncesContiguous {
         "nonces_contiguous"
     }
 
-    fn check(&mut self, fact: &Fact<'_>) -> Result<(), String> {
-        let Fact::BlockApplied { block, .. } = fact else { return Ok(()) };
+    fn check(&mut self, observation: &Fact<'_>) -> Result<(), String> {
+        let Fact::BlockApplied { block, .. } = observation else { return Ok(()) };
         if self.after.contains_key(&block.hash()) {
             return Ok(());
         }

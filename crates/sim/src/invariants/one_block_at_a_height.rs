@@ -4,8 +4,8 @@
 //!
 //! A stronger property is checked too, because applying hides its violations: of the blocks that a
 //! leader proposes in its own term, the log never has two on one parent (such a leader ignored the
-//! barrier, or its first block), and none before its parent. Descendants of a block that the log
-//! has refused are rightly left out.
+//! barrier, or its first block), and none before its parent. Descendants of a block that the
+//! members have rejected are correctly skipped.
 
 use super::{Fact, Invariant};
 use alloy_primitives::B256;
@@ -13,18 +13,18 @@ use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Debug, Default)]
 pub(super) struct OneBlockAtAHeight {
-    /// Block hashes by log index of the last test method, and height.
+    /// Block hashes by the log index of the last development command, and height.
     blocks: BTreeMap<(u64, u64), B256>,
-    /// Parents of blocks that were left out because the parent was not applied yet, with the index
-    /// of the last test method.
+    /// Parents of blocks that were skipped because the parent was not applied yet, with the log
+    /// index of the last development command.
     missing: BTreeSet<(u64, B256)>,
-    /// Outdated or refused blocks, and their proposed descendants.
+    /// Outdated or rejected blocks, and their proposed descendants.
     outdated: BTreeSet<B256>,
 }
 
 impl OneBlockAtAHeight {
-    fn compare(&mut self, epoch: u64, number: u64, hash: B256) -> Result<(), String> {
-        let first = *self.blocks.entry((epoch, number)).or_insert(hash);
+    fn compare(&mut self, command_index: u64, number: u64, hash: B256) -> Result<(), String> {
+        let first = *self.blocks.entry((command_index, number)).or_insert(hash);
         if first == hash {
             return Ok(());
         }
@@ -37,19 +37,21 @@ impl Invariant for OneBlockAtAHeight {
         "one_block_at_a_height"
     }
 
-    fn check(&mut self, fact: &Fact<'_>) -> Result<(), String> {
-        match *fact {
-            Fact::BlockApplied { block, epoch, .. }
-                if self.missing.contains(&(epoch, block.hash())) =>
+    fn check(&mut self, observation: &Fact<'_>) -> Result<(), String> {
+        match *observation {
+            Fact::BlockApplied { block, epoch: command_index, .. }
+                if self.missing.contains(&(command_index, block.hash())) =>
             {
                 let number = block.number();
                 let hash = block.hash();
                 Err(format!("a block was proposed before block {number} ({hash}), its parent"))
             }
-            Fact::BlockApplied { block, epoch, .. } => {
-                self.compare(epoch, block.number(), block.hash())
+            Fact::BlockApplied { block, epoch: command_index, .. } => {
+                self.compare(command_index, block.number(), block.hash())
             }
-            Fact::At { epoch, head: (number, hash), .. } => self.compare(epoch, number, hash),
+            Fact::At { epoch: command_index, head: (number, hash), .. } => {
+                self.compare(command_index, number, hash)
+            }
             Fact::BlockOutdated { hash } | Fact::BlockRefused { hash, .. } => {
                 self.outdated.insert(hash);
                 Ok(())
@@ -58,12 +60,19 @@ impl Invariant for OneBlockAtAHeight {
                 self.outdated.insert(hash);
                 Ok(())
             }
-            // A block that was built before an election and proposed after it is left out by
+            // A block that was built before an election and proposed after it is skipped by
             // design.
-            Fact::BlockLeftOut { epoch, number, hash, parent, is_of_its_term: true } => {
-                if number.checked_sub(1).and_then(|n| self.blocks.get(&(epoch, n))) != Some(&parent)
+            Fact::BlockLeftOut {
+                epoch: command_index,
+                number,
+                hash,
+                parent,
+                is_of_its_term: true,
+            } => {
+                if number.checked_sub(1).and_then(|n| self.blocks.get(&(command_index, n)))
+                    != Some(&parent)
                 {
-                    self.missing.insert((epoch, parent));
+                    self.missing.insert((command_index, parent));
                     return Ok(());
                 }
                 Err(format!("a second block {number} ({hash}) was proposed in one term"))

@@ -1,4 +1,5 @@
-//! At most one node leads in a term (Raft's election safety): the simulated Raft's own check.
+//! At most one node leads in a term (Raft's election safety). This checks the simulated Raft
+//! itself.
 
 use super::{Fact, Invariant};
 use blockraft_primitives::NodeId;
@@ -14,8 +15,8 @@ impl Invariant for OneLeaderPerTerm {
         "one_leader_per_term"
     }
 
-    fn check(&mut self, fact: &Fact<'_>) -> Result<(), String> {
-        let Fact::Elected { node, term, .. } = *fact else { return Ok(()) };
+    fn check(&mut self, observation: &Fact<'_>) -> Result<(), String> {
+        let Fact::Elected { node, term, .. } = *observation else { return Ok(()) };
         let first = *self.leaders.entry(term).or_insert(node);
         if first == node { Ok(()) } else { Err(format!("nodes {first} and {node} lead in {term}")) }
     }

@@ -1,5 +1,5 @@
 //! A corrupted block never joins the chain, and a block that a correct leader proposes in its own
-//! term is never refused as invalid.
+//! term is never rejected as invalid.
 
 use super::{Fact, Invariant};
 use alloy_primitives::B256;
@@ -15,8 +15,8 @@ impl Invariant for OnlyValidBlocks {
         "only_valid_blocks"
     }
 
-    fn check(&mut self, fact: &Fact<'_>) -> Result<(), String> {
-        match fact {
+    fn check(&mut self, observation: &Fact<'_>) -> Result<(), String> {
+        match observation {
             Fact::BlockCorrupted { hash } => {
                 self.corrupted.insert(*hash);
                 Ok(())

@@ -49,8 +49,8 @@ impl Invariant for PoolsEqual {
         "pools_equal"
     }
 
-    fn check(&mut self, fact: &Fact<'_>) -> Result<(), String> {
-        match fact {
+    fn check(&mut self, observation: &Fact<'_>) -> Result<(), String> {
+        match observation {
             Fact::At { node, index, pool, .. } => {
                 let first = *self.pools.entry(*index).or_insert(*pool);
                 if first != *pool {
@@ -59,8 +59,8 @@ impl Invariant for PoolsEqual {
                     ));
                 }
             }
-            Fact::End(end) => {
-                for pair in end.nodes.windows(2) {
+            Fact::End(final_state) => {
+                for pair in final_state.nodes.windows(2) {
                     if pair[0].index() == pair[1].index() && *pair[0].pool() != *pair[1].pool() {
                         return Err(format!("pools differ at index {}", pair[0].index()));
                     }

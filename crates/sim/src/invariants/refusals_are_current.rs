@@ -15,8 +15,8 @@ impl Invariant for RefusalsAreCurrent {
         "refusals_are_current"
     }
 
-    fn check(&mut self, fact: &Fact<'_>) -> Result<(), String> {
-        match fact {
+    fn check(&mut self, observation: &Fact<'_>) -> Result<(), String> {
+        match observation {
             Fact::Elected { term, at, .. } => {
                 self.elected_at.entry(*term).or_insert(*at);
             }

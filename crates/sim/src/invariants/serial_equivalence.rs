@@ -14,10 +14,10 @@ impl Invariant for SerialEquivalence {
         "serial_equivalence"
     }
 
-    fn check(&mut self, fact: &Fact<'_>) -> Result<(), String> {
-        let Fact::End(end) = fact else { return Ok(()) };
-        let state = replay(end)?;
-        for (node, chain) in end.nodes.iter().enumerate() {
+    fn check(&mut self, observation: &Fact<'_>) -> Result<(), String> {
+        let Fact::End(final_state) = observation else { return Ok(()) };
+        let state = replay(final_state)?;
+        for (node, chain) in final_state.nodes.iter().enumerate() {
             if *chain.ledger.state != state {
                 return Err(format!("node {node}: the state is not that of serial execution"));
             }
@@ -26,18 +26,24 @@ impl Invariant for SerialEquivalence {
     }
 }
 
-fn replay(end: &FinalState<'_>) -> Result<MemoryState, String> {
+fn replay(final_state: &FinalState<'_>) -> Result<MemoryState, String> {
     let mut state = MemoryState::default();
     let mut trie = StateTrie::new();
-    let allocation = end.genesis.state();
+    let allocation = final_state.genesis.state();
     state.apply(&allocation);
-    state.block_hashes.insert(0, end.genesis.hash());
+    state.block_hashes.insert(0, final_state.genesis.hash());
     trie.update(&allocation);
-    for block in end.nodes.first().into_iter().flat_map(|node| &node.ledger.blocks) {
+    for block in final_state.nodes.first().into_iter().flat_map(|node| &node.ledger.blocks) {
         let number = block.number();
-        let executed =
-            execute_block(&end.genesis.spec, &state, &block.header, &block.transactions, &[], &[])
-                .map_err(|error| format!("block {number}: {error}"))?;
+        let executed = execute_block(
+            &final_state.genesis.spec,
+            &state,
+            &block.header,
+            &block.transactions,
+            &[],
+            &[],
+        )
+        .map_err(|error| format!("block {number}: {error}"))?;
         if executed.receipts != block.receipts {
             return Err(format!("block {number}: receipts differ"));
         }

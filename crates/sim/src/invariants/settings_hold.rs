@@ -16,8 +16,8 @@ impl Invariant for SettingsHold {
         "settings_hold"
     }
 
-    fn check(&mut self, fact: &Fact<'_>) -> Result<(), String> {
-        let Fact::Settings { index, settings, block, .. } = fact else { return Ok(()) };
+    fn check(&mut self, observation: &Fact<'_>) -> Result<(), String> {
+        let Fact::Settings { index, settings, block, .. } = observation else { return Ok(()) };
         let record = settings.record();
         let first = self.records.entry(*index).or_insert_with(|| record.clone());
         if first != record {

@@ -5,7 +5,7 @@ use super::{Fact, Invariant};
 use blockraft_primitives::limits::CLOCK_OFFSET_MS_MAX;
 
 /// How far a block's timestamp may be ahead: the tolerated offset of a leader's clock from the
-/// others', plus that of theirs from the true time.
+/// others', plus the offset of those clocks from the true time.
 const AHEAD_MS_MAX: u64 = 2 * CLOCK_OFFSET_MS_MAX;
 
 #[derive(Debug)]
@@ -16,8 +16,8 @@ impl Invariant for TimeHolds {
         "time_holds"
     }
 
-    fn check(&mut self, fact: &Fact<'_>) -> Result<(), String> {
-        let Fact::BlockApplied { block, unix_ms, .. } = fact else { return Ok(()) };
+    fn check(&mut self, observation: &Fact<'_>) -> Result<(), String> {
+        let Fact::BlockApplied { block, unix_ms, .. } = observation else { return Ok(()) };
         let ahead_ms = (block.header.timestamp * 1000).saturating_sub(*unix_ms);
         if ahead_ms > AHEAD_MS_MAX {
             return Err(format!("block {} is {ahead_ms} ms ahead", block.number()));

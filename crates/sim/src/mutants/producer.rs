@@ -1,4 +1,4 @@
-//! Plants bugs between the producer and its member.
+//! Plants bugs by changing the inputs and the actions of a member's block producer.
 
 use super::{Mutant, MutatedView};
 use crate::{chain::Chain, producer::Submitter};

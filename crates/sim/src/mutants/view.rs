@@ -12,8 +12,8 @@ use blockraft_replica::ChainView;
 use blockraft_txpool::Pool;
 use std::{ops::Deref, sync::Arc};
 
-/// A chain with the settings and the development state that its mutant shows to one caller. Without
-/// a mutant they are the chain's own.
+/// A view of a chain whose settings or development state a planted bug has changed for one caller.
+/// Without a mutant it shows the chain unchanged.
 #[derive(Debug)]
 pub(crate) struct MutatedView<'a> {
     chain: &'a Chain,
@@ -22,7 +22,7 @@ pub(crate) struct MutatedView<'a> {
 }
 
 impl<'a> MutatedView<'a> {
-    /// Returns the view of the producer.
+    /// Returns the view that the block producer reads.
     pub(super) fn for_producer(chain: &'a Chain) -> Self {
         let mut view = Self::unchanged(chain);
         if chain.config.mutant == Some(Mutant::RevertsIgnored) {

@@ -24,7 +24,7 @@ impl Raft {
         self.members().all().into_iter().map(status).collect()
     }
 
-    /// Returns this member's view, given its [`Self::statuses`].
+    /// Returns this member's view of the membership, given its [`Self::statuses`].
     pub(crate) fn view<'a>(&self, members: &'a [MemberStatus]) -> MembershipView<'a> {
         MembershipView {
             id: self.id,
@@ -40,7 +40,7 @@ impl Raft {
         id == self.id || self.heard_at.get(&id).is_some_and(|at| now - at < SILENCE_MS)
     }
 
-    /// Returns whether this member leads, and has recently heard from a quorum.
+    /// Returns whether this member leads, and has recently received messages from a quorum.
     pub(crate) fn has_quorum(&self, now: u64) -> bool {
         self.is_leader() && self.members().is_quorum(|id| self.is_present(id, now))
     }
@@ -50,7 +50,7 @@ impl Raft {
         !self.is_leader() && self.members().is_voter(self.id) && now >= self.election_at
     }
 
-    /// Learns of a leader without accepting its entries.
+    /// Records the leader of `term` without accepting its entries.
     pub(crate) fn observe_leader(&mut self, leader: NodeId, term: u64, now: u64, rng: &mut Rng) {
         if term >= self.term {
             self.follow(term, Some(leader));
@@ -69,7 +69,8 @@ impl Raft {
 }
 
 impl Message {
-    /// Returns the ids that a leader's message reveals of its log, or `None` for other messages.
+    /// Returns the ids of the log entries that a leader's message refers to, or `None` for other
+    /// messages.
     pub(crate) fn leader_ids(&self) -> Option<Vec<EntryId>> {
         match self {
             Self::Append { prev_index, prev_term, entries, .. } => {

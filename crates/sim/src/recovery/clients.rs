@@ -1,6 +1,10 @@
 //! The entries that a leader proposes for its clients.
 
-use super::{Mistake, machine::Machine, world::Environment};
+use super::{
+    Mistake,
+    environment::{EntryKind, Environment},
+    machine::Machine,
+};
 use crate::{
     chain::{Corruption, Failure},
     workload::next_transaction,
@@ -10,13 +14,6 @@ use blockraft_primitives::{
     node_number,
 };
 use blockraft_replica::{ChainView, Origin};
-
-/// A kind of entry that leaves the head as it is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum EntryKind {
-    Admission,
-    Settings,
-}
 
 impl Machine {
     /// Proposes a random entry, if this member may lead and has applied its log.
@@ -46,7 +43,8 @@ impl Machine {
         if std::mem::take(&mut env.corrupts_next_block) {
             env.note(id, format!("proposes a wrong root at {}", chain.index() + 1));
             let entry = chain.block_entry(origin, None, Some(Corruption::StateRoot))?;
-            (env.wrong_block, env.summary.mistake) = (chain.own_block, Some(Mistake::WrongRoot));
+            env.wrong_block = chain.own_block;
+            env.summary.mistake = Some(Mistake::WrongRoot);
             return Ok(entry);
         }
         match env.only_kind {
@@ -63,7 +61,8 @@ impl Machine {
             }
             None => {}
         }
-        // A consensus client's chain is never yielded, and its payloads never have a wrong root.
+        // A chain that a consensus client drives is never given up for another cluster's, and its
+        // payloads never have a wrong root.
         let reorganises = self.restored_at.is_none() && !env.is_tainted(&chain.ledger.points);
         Ok(match env.rng.below(if env.can_unwind { 20 } else { 6 }) {
             0 if env.uses_pool => {

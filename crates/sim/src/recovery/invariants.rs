@@ -71,11 +71,12 @@ impl World {
         })
     }
 
-    /// Returns whether all machines vote and have a leader's point, pool and settings, except one
-    /// that keeps a restored chain.
+    /// Returns whether all machines vote and have a leader's log position, head, pool and settings,
+    /// except one that retains a restored chain.
     pub(super) fn has_converged(&self) -> bool {
-        let keeps_chain = |it: &Machine| it.process.is_yielding && it.process.unused_at.is_none();
-        let members = || self.machines.iter().filter(|machine| !keeps_chain(machine));
+        let retains_restored_chain =
+            |it: &Machine| it.process.is_yielding && it.process.unused_at.is_none();
+        let members = || self.machines.iter().filter(|machine| !retains_restored_chain(machine));
         members().find(|machine| machine.leads(self.env.now)).is_some_and(|leader| {
             members().all(|machine| {
                 machine.is_running()
@@ -91,18 +92,18 @@ impl World {
 
     /// Returns whether two machines have had the same admissions and changes of the settings.
     ///
-    /// One that has applied the block with a wrong root may have admitted other transactions.
+    /// A machine that has applied the block with a wrong root may have admitted other transactions.
     /// Logged unwinds can remove both the block and those transactions, which leaves no state that
     /// differs.
     fn have_same_effects(&self, machine: &Machine, other: &Machine) -> bool {
-        let own = &machine.chain.ledger;
+        let local = &machine.chain.ledger;
         let other = &other.chain.ledger;
-        own.effects == other.effects
-            || self.env.is_tainted(&own.points) != self.env.is_tainted(&other.points)
+        local.effects == other.effects
+            || self.env.is_tainted(&local.points) != self.env.is_tainted(&other.points)
     }
 
-    pub(super) fn is_majority(&self, counts: impl Fn(&Machine) -> bool) -> bool {
-        2 * self.machines.iter().filter(|machine| counts(machine)).count() > self.machines.len()
+    pub(super) fn is_majority(&self, predicate: impl Fn(&Machine) -> bool) -> bool {
+        2 * self.machines.iter().filter(|machine| predicate(machine)).count() > self.machines.len()
     }
 }
 

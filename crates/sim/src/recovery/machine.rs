@@ -1,13 +1,14 @@
-//! A machine: its disk, and the process that runs Raft under the quarantine and applies entries.
+//! A machine of a recovery run: its disk, and the process that runs Raft under the quarantine and
+//! applies entries.
 
 use super::{
+    environment::Environment,
+    messages::Packet,
     mutants::{PresumedSupporters, mutate_journal},
-    rounds::{Request, Response, Round},
-    world::Environment,
+    rounds::Round,
 };
 use crate::{
     chain::{Chain, ChainConfig, Failure},
-    members::Members,
     raft::{Message, Output, Raft},
     store::Disk,
 };
@@ -17,16 +18,6 @@ use blockraft_membership::{
 use blockraft_primitives::{LogEntry, LogPosition, NodeId, raft_id};
 use blockraft_replica::ChainView;
 use std::rc::Rc;
-
-/// A message between machines.
-#[derive(Clone, Debug)]
-pub(super) enum Packet {
-    Raft { term: u64, message: Message },
-    Request { round: u64, request: Box<Request> },
-    Response { round: u64, response: Box<Response> },
-    Pull,
-    State { disk: Rc<Disk>, members: Rc<Members> },
-}
 
 /// A machine's state in memory, which a crash loses.
 #[derive(Debug, Default)]
@@ -38,9 +29,9 @@ pub(super) struct Process {
     pub(super) sole_member: SoleMember,
     pub(super) round: Round,
     pub(super) unused_at: Option<UsageMark>,
-    /// Whether clients are held back because of a second cluster, or the search for one.
+    /// Whether client requests are delayed because of a second cluster, or the search for one.
     pub(super) is_held: bool,
-    /// Whether this sole member has found a cluster that takes precedence.
+    /// Whether this single-member cluster has found a cluster that takes precedence.
     pub(super) is_yielding: bool,
     /// The time until which the state machine is stalled.
     stalled_until: u64,
@@ -53,7 +44,7 @@ pub(super) struct Machine {
     pub(super) process: Process,
     /// The time of the next start, while the machine is down.
     pub(super) starts_at: Option<u64>,
-    /// The point of the backup that the chain was restored from.
+    /// The log index and the head of the backup that the chain was restored from.
     pub(super) restored_at: Option<ChainPoint>,
 }
 
@@ -101,7 +92,8 @@ impl Machine {
         let disk = Disk::new(&self.chain.config.genesis);
         self.chain =
             Chain::open(self.chain.config.clone(), disk).expect("the genesis opened before");
-        (self.process, self.restored_at) = (Process::default(), None);
+        self.process = Process::default();
+        self.restored_at = None;
     }
 
     pub(super) fn start(&mut self, env: &mut Environment) {
@@ -259,7 +251,7 @@ impl Machine {
         }
     }
 
-    /// Carries out Raft's outputs. The log is synced immediately.
+    /// Performs the outputs of the simulated Raft. The log is synced immediately.
     pub(super) fn flush(&mut self, env: &mut Environment) {
         self.save_truncated(env);
         if self.raft.out.iter().any(|output| matches!(output, Output::Sync)) {

@@ -1,7 +1,10 @@
-//! Injects the faults of a run, and its mistake.
+//! Injects the faults of a recovery run: many that Raft tolerates, and one that it does not.
 
 use super::{Mistake, invariants::Violation, world::World};
-use crate::faults::{Fault, cut};
+use crate::{
+    faults::{Fault, cut},
+    trace::SIMULATOR_TRACE_ID,
+};
 
 impl World {
     /// Injects a fault that Raft tolerates.
@@ -24,7 +27,7 @@ impl World {
             7 => Fault::Loss { permille: env.rng.within(20..=300) },
             _ => Fault::Heal,
         };
-        env.note(9, format!("{fault:?}"));
+        env.note(SIMULATOR_TRACE_ID, format!("{fault:?}"));
         env.network.heal();
         cut(&mut env.network, &fault, env.machine_count);
     }
@@ -59,33 +62,38 @@ impl World {
         let machine = &mut self.machines[order[0]];
         machine.wipe(env);
         machine.raft.restore(backup.ledger.position());
-        (machine.restored_at, machine.chain.disk) = (Some(backup.ledger.point()), backup);
+        machine.restored_at = Some(backup.ledger.point());
+        machine.chain.disk = backup;
     }
 
     /// Lets a bare majority commit entries. Its first machine then loses them, and starts together
     /// with those that were down.
     fn roll_back(&mut self, order: &[usize]) -> Result<(), Violation> {
         let (holders, absent) = order.split_at(order.len() / 2 + 1);
-        let imaged = &self.machines[order[0]];
-        let image = (imaged.raft.clone(), imaged.chain.disk.clone());
-        let length_ms = self.env.rng.within(300..=1500);
-        absent.iter().for_each(|at| self.machines[*at].crash(length_ms + 200, &mut self.env));
+        let rolled_back = &self.machines[order[0]];
+        let old_raft = rolled_back.raft.clone();
+        let old_disk = rolled_back.chain.disk.clone();
+        let duration_ms = self.env.rng.within(300..=1500);
+        absent.iter().for_each(|machine_index| {
+            self.machines[*machine_index].crash(duration_ms + 200, &mut self.env)
+        });
         self.env.only_kind = self.env.lost_kind;
         self.env.is_persisting = !self.env.loses_log_tail;
-        let later_ms = if self.env.loses_later_blocks { length_ms / 2 } else { 0 };
-        self.run_for(length_ms - later_ms)?;
+        let later_ms = if self.env.loses_later_blocks { duration_ms / 2 } else { 0 };
+        self.run_for(duration_ms - later_ms)?;
         self.env.only_kind = None;
         self.run_for(later_ms)?;
-        let imaged = &self.machines[order[0]];
-        self.env.summary.rolled_back_leaders += u64::from(imaged.leads(self.env.now));
-        for at in holders {
+        let rolled_back = &self.machines[order[0]];
+        self.env.summary.rolled_back_leaders += u64::from(rolled_back.leads(self.env.now));
+        for machine_index in holders {
             let down_ms = self.env.rng.within(200..=2500) + self.env.absence_ms;
-            self.machines[*at].crash(down_ms, &mut self.env);
+            self.machines[*machine_index].crash(down_ms, &mut self.env);
         }
         self.env.is_persisting = true;
-        let imaged = &mut self.machines[order[0]];
-        imaged.crash(200, &mut self.env);
-        (imaged.raft, imaged.chain.disk) = image;
+        let rolled_back = &mut self.machines[order[0]];
+        rolled_back.crash(200, &mut self.env);
+        rolled_back.raft = old_raft;
+        rolled_back.chain.disk = old_disk;
         Ok(())
     }
 }

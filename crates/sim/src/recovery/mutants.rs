@@ -1,7 +1,7 @@
 //! The bugs that the recovery simulator plants, to show that its invariants find real ones.
 //!
 //! The `membership` crate contains none of them. The simulator plants each from outside: it changes
-//! the journal, the reports and the responses that the crate reads, or overrides a decision.
+//! the head history, the reports and the responses that the crate reads, or overrides a decision.
 
 use blockraft_membership::{ChainPoint, ChainReport, Journal, MembershipView, Query};
 use blockraft_primitives::{NodeId, node_number};
@@ -12,8 +12,8 @@ use std::collections::BTreeSet;
 pub enum RecoveryMutant {
     /// Only admissions count as use of a chain, so instant blocks do not.
     InstantBlocksUnused,
-    /// A leader counts followers that refused its block as confirming it, and they abandon their
-    /// chains on its word.
+    /// A leader counts followers that rejected its block as confirming it, and they abandon their
+    /// chains on its report alone.
     LeaderOpinionTrusted,
     /// The head of a half-applied entry is reported as the result of the previous entry.
     HalfAppliedIsExact,
@@ -22,24 +22,24 @@ pub enum RecoveryMutant {
     TransferKeepsHead,
     /// A state transfer verifies only the root of its head.
     DisputesIgnored,
-    /// A cluster is founded without the initial members that do not respond.
+    /// A cluster is bootstrapped without the initial members that do not respond.
     SilentFoundersIgnored,
 }
 
-/// Records the points that a mutant wrongly takes for exact. It precedes every use of the journal
-/// by a member whose store is at `stored`.
+/// Adds the wrong records of a mutant to a member's head history. It is called before every use of
+/// the history, with the member's current head as `stored`.
 pub(super) fn mutate_journal(
     mutant: Option<RecoveryMutant>,
-    journal: &mut Journal,
+    head_history: &mut Journal,
     stored: ChainPoint,
 ) {
     match mutant {
-        Some(RecoveryMutant::HalfAppliedIsExact) => journal.record(stored),
+        Some(RecoveryMutant::HalfAppliedIsExact) => head_history.record(stored),
         Some(RecoveryMutant::TransferKeepsHead) => {
-            let last = (0..=stored.index).rev().find_map(|index| journal.at(index));
+            let last = (0..=stored.index).rev().find_map(|index| head_history.at(index));
             let Some(last) = last.filter(|last| last.hash == stored.hash) else { return };
             for index in last.index + 1..stored.index {
-                journal.record(ChainPoint { index, ..last });
+                head_history.record(ChainPoint { index, ..last });
             }
         }
         _ => {}
@@ -47,7 +47,7 @@ pub(super) fn mutate_journal(
 }
 
 /// The peers that [`RecoveryMutant::LeaderOpinionTrusted`] counts as confirming a member's chain:
-/// all that respond with a head that is not higher, even if they have refused its block.
+/// all that respond with a head that is not higher, even if they have rejected its block.
 #[derive(Debug, Default)]
 pub(super) struct PresumedSupporters(BTreeSet<NodeId>);
 

@@ -3,9 +3,10 @@
 
 use super::{
     Mistake, Safeguard,
+    environment::{Environment, Transactions},
     invariants::Violation,
     machine::Machine,
-    world::{Environment, World},
+    world::World,
 };
 use crate::{
     chain::Chain,
@@ -18,25 +19,6 @@ use blockraft_membership::{AppliedLog, Continuity, HeadStatus, PulledComparison}
 use blockraft_primitives::{LogEntry, LogPosition, PoolRecord, Transaction};
 use blockraft_replica::ChainView;
 use std::collections::BTreeSet;
-
-/// The fate of the transactions of a run.
-#[derive(Debug, Default)]
-pub(super) struct Transactions {
-    /// Those that a member has applied, and that neither an entry nor a mistake has removed since.
-    acknowledged: BTreeSet<B256>,
-    /// Those that an entry has removed from a chain or a pool.
-    dropped: BTreeSet<B256>,
-    /// Those in some machine's evidence or retired generations.
-    saved: BTreeSet<B256>,
-}
-
-impl Transactions {
-    /// Records the transactions that a member has before and after an entry.
-    pub(super) fn note_entry(&mut self, before: &BTreeSet<B256>, after: &BTreeSet<B256>) {
-        self.acknowledged.extend(after.difference(before));
-        self.dropped.extend(before.difference(after));
-    }
-}
 
 impl Machine {
     /// Returns the transactions in the chain and in the pool.
@@ -56,7 +38,7 @@ impl Machine {
         disk.ledger.heights.keys().copied().chain(pool).chain(logged).collect()
     }
 
-    /// Keeps the database and the log as a retired generation.
+    /// Retains the database and the log as a retired generation.
     pub(super) fn retire(&self, env: &mut Environment) {
         env.transactions.saved.extend(self.stored_transactions());
     }
@@ -73,11 +55,11 @@ impl Machine {
 
     /// Preserves the data that `successor` is about to replace, as the node does.
     pub(super) fn prepare_transfer(&self, successor: &Chain, env: &mut Environment) {
-        let own = &self.chain.ledger;
+        let local = &self.chain.ledger;
         let pulled = &successor.ledger;
         let comparison = PulledComparison {
-            continuity: applied_log(pulled).continuity_with(applied_log(own)),
-            head: head_status(own, pulled, env.blocks_kept),
+            continuity: applied_log(pulled).continuity_with(applied_log(local)),
+            head: head_status(local, pulled, env.blocks_kept),
             can_unwind: env.can_unwind,
             lacks_history: false,
         };
@@ -96,8 +78,8 @@ impl Machine {
                 self.count_difference(pulled, env);
                 return self.retire(env);
             }
-            if !own.effects_missing_in(pulled).iter().any(is_settings) {
-                env.transactions.saved.extend(own.heights.keys());
+            if !local.effects_missing_in(pulled).iter().any(is_settings) {
+                env.transactions.saved.extend(local.heights.keys());
             }
         } else {
             for tx in self.chain.pool().transactions() {
@@ -108,25 +90,28 @@ impl Machine {
         }
         // A leader with a wrong root has the cluster's log, and another chain.
         let is_continued =
-            pulled.effects.starts_with(&own.effects) && pulled.points.starts_with(&own.points);
-        if !is_continued && !env.is_tainted(&own.points) && !env.is_tainted(&pulled.points) {
+            pulled.effects.starts_with(&local.effects) && pulled.points.starts_with(&local.points);
+        if !is_continued && !env.is_tainted(&local.points) && !env.is_tainted(&pulled.points) {
             env.note(self.id(), format!("deletes a state that is not continued: {comparison:?}"));
             env.summary.lost_states += 1;
         }
     }
 
-    /// Counts a database whose blocks `successor` has, and which differs in one kind of effect.
+    /// Counts this database in the summary if `successor` has all its blocks, and they differ only
+    /// in the pool or only in the settings.
     pub(super) fn count_difference(&self, successor: &Ledger, env: &mut Environment) {
-        let own = &self.chain.ledger;
-        let missing = own.effects_missing_in(successor);
-        if missing.is_empty() || head_status(own, successor, usize::MAX) != HeadStatus::Continued {
+        let local = &self.chain.ledger;
+        let missing = local.effects_missing_in(successor);
+        if missing.is_empty() || head_status(local, successor, usize::MAX) != HeadStatus::Continued
+        {
             return;
         }
         env.summary.settings_differences += u64::from(missing.iter().all(is_settings));
         env.summary.pool_differences += u64::from(!missing.iter().any(is_settings));
     }
 
-    /// Returns the transactions of the entries that `pulled` skips, each with its entry's proof.
+    /// Returns the transactions of the entries that `pulled` skips, each with whether `pulled` is
+    /// proven to continue its entry.
     fn log_tail(&self, pulled: &Ledger) -> Vec<(Continuity, Transaction)> {
         let mut leaderships = self.chain.ledger.settings.leaderships.clone();
         let mut tail = Vec::new();
@@ -146,7 +131,8 @@ impl Machine {
 }
 
 impl World {
-    /// Forgets the transactions whose last copy a mistake has destroyed.
+    /// Stops tracking the acknowledged transactions whose last copy the injected fault has
+    /// destroyed.
     pub(super) fn excuse_destroyed_transactions(&mut self) {
         let stored = self.stored_transactions();
         self.env.transactions.acknowledged.retain(|hash| stored.contains(hash));
@@ -157,8 +143,9 @@ impl World {
     pub(super) fn check_preservation(&self) -> Result<(), Violation> {
         let Transactions { acknowledged, dropped, saved } = &self.env.transactions;
         let stored = self.stored_transactions();
-        let is_kept = |hash: &B256| [&stored, dropped, saved].iter().any(|it| it.contains(hash));
-        if let Some(lost) = acknowledged.iter().find(|hash| !is_kept(hash)) {
+        let is_accounted_for =
+            |hash: &B256| [&stored, dropped, saved].iter().any(|it| it.contains(hash));
+        if let Some(lost) = acknowledged.iter().find(|hash| !is_accounted_for(hash)) {
             return Err(("acknowledged_is_kept", format!("{lost} is nowhere")));
         }
         let summary = self.env.summary;
@@ -177,8 +164,9 @@ impl World {
     }
 }
 
-/// Returns whether a transfer saves a transaction of the pool or of the log tail. A proven one is
-/// saved only if the chain cannot unwind, and nothing has taken its nonce.
+/// Returns whether a state transfer saves a transaction of the pool or of the log tail as evidence.
+/// If the pulled log is proven to continue the local one, it does so only if the chain cannot
+/// unwind and no transaction has taken the nonce.
 fn is_saved(tx: &Transaction, continuity: Continuity, pulled: &Chain, env: &Environment) -> bool {
     if continuity != Continuity::Proven {
         return true;
@@ -199,12 +187,13 @@ fn applied_log(ledger: &Ledger) -> AppliedLog<'_> {
     AppliedLog { leaderships: &ledger.settings.leaderships, position: ledger.applied.position }
 }
 
-/// Relates a head to a pulled chain, of which only the last `blocks_kept` blocks are visible.
-fn head_status(own: &Ledger, pulled: &Ledger, blocks_kept: usize) -> HeadStatus {
-    let Some(at) = own.blocks.len().checked_sub(1) else { return HeadStatus::Continued };
-    match pulled.blocks.get(at) {
-        Some(_) if pulled.blocks.len() - at > blocks_kept => HeadStatus::Unknown,
-        Some(block) if block.hash() == own.head().hash() => HeadStatus::Continued,
+/// Returns whether a pulled chain continues the local head. Only its last `retained_block_count`
+/// blocks are visible.
+fn head_status(local: &Ledger, pulled: &Ledger, retained_block_count: usize) -> HeadStatus {
+    let Some(head_index) = local.blocks.len().checked_sub(1) else { return HeadStatus::Continued };
+    match pulled.blocks.get(head_index) {
+        Some(_) if pulled.blocks.len() - head_index > retained_block_count => HeadStatus::Unknown,
+        Some(block) if block.hash() == local.head().hash() => HeadStatus::Continued,
         _ => HeadStatus::Replaced,
     }
 }

@@ -1,41 +1,26 @@
 //! A machine's rounds of requests, whose responses feed the state machines of the `membership`
-//! crate. They stand for the node's founding task, split watcher, peer monitor and quarantine
-//! review.
+//! crate. They simulate the real node's bootstrap task, split-brain watcher, peer monitor and
+//! quarantine review.
 
 use super::{
-    machine::{Machine, Packet},
+    environment::Environment,
+    machine::Machine,
+    messages::{Packet, Request, Response},
     mutants::{RecoveryMutant, mutate_journal},
-    world::Environment,
 };
 use alloy_primitives::B256;
 use blockraft_membership::{
-    ChainPoint, ChainReport, EntryId, Founder, FoundingStep, Inquiry, Introduction, Introductions,
-    LeadershipDigest, LocalChain, LogMatch, LogView, Query, SearchOutcome, Usage, UsageMark,
+    ChainPoint, ChainReport, Founder, FoundingStep, Inquiry, Introduction, Introductions,
+    LeadershipDigest, LocalChain, LogMatch, LogView, SearchOutcome, Usage, UsageMark,
 };
 use blockraft_primitives::{NodeId, node_number};
 use blockraft_replica::ChainView;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The length of a round. A later response is dropped.
+/// The duration of a round of peer probes. A later response is dropped.
 const ROUND_MS: u64 = 160;
 
-#[derive(Clone, Debug)]
-pub(super) enum Request {
-    Introduce,
-    Probe(Query),
-    Compare(Vec<EntryId>),
-    Inquire(ChainPoint),
-}
-
-#[derive(Clone, Debug)]
-pub(super) enum Response {
-    Introduction(Introduction),
-    Probe(Query, ChainReport),
-    Compare(LogMatch),
-    Inquiry(ChainReport),
-}
-
-/// The responses of the current round.
+/// The responses that a machine has collected in its current round of peer probes.
 #[derive(Debug, Default)]
 pub(super) struct Round {
     /// The end of the round, which also identifies it.
@@ -47,7 +32,8 @@ pub(super) struct Round {
     witnesses: BTreeMap<NodeId, ChainReport>,
 }
 
-/// A decision that creates or abandons a chain. The world checks it before it is carried out.
+/// A decision that creates or abandons a chain. The simulation checks it against the invariants
+/// before it is applied.
 #[derive(Debug)]
 pub(super) enum Decision {
     Found(BTreeSet<NodeId>),
@@ -110,7 +96,7 @@ impl Machine {
                 let stored = self.chain.ledger.point();
                 mutate_journal(env.mutant, &mut self.process.journal, stored);
                 self.process.presumed_supporters.observe(from, &query, &report);
-                let own = LocalChain {
+                let local = LocalChain {
                     stored,
                     hash_at_peer_head: self.block_hash(report.point.number),
                     can_unwind: env.can_unwind,
@@ -123,14 +109,15 @@ impl Machine {
                     from,
                     query,
                     report,
-                    own,
+                    local,
                 );
                 self.process.quarantine.set_relations(self.process.comparison.state_relations());
             }
         }
     }
 
-    /// Evaluates the round, and begins the next one.
+    /// Evaluates the responses of the probe round, starts the next round, and returns the resulting
+    /// decision, if any.
     pub(super) fn end_round(&mut self, env: &mut Environment) -> Option<Decision> {
         let round = std::mem::take(&mut self.process.round);
         let members = self.raft.statuses(env.now);
@@ -169,17 +156,18 @@ impl Machine {
 
     fn plan_founding(
         &self,
-        mut found: BTreeMap<u64, Introduction>,
+        mut introductions: BTreeMap<u64, Introduction>,
         env: &Environment,
     ) -> Option<Decision> {
         let others = (0..env.machine_count).filter(|number| *number != node_number(self.id()));
-        let others = others.map(|number| (number, found.remove(&number).ok_or_else(String::new)));
+        let others =
+            others.map(|number| (number, introductions.remove(&number).ok_or_else(String::new)));
         let mut responses: Introductions = others.collect();
         if env.mutant == Some(RecoveryMutant::SilentFoundersIgnored) {
             responses.retain(|_, response| response.is_ok());
         }
-        let founder = Founder { may_found: true };
-        match founder.plan(&self.introduction(env), &responses, false) {
+        let policy = Founder { may_found: true };
+        match policy.plan(&self.introduction(env), &responses, false) {
             FoundingStep::Found(ids) => Some(Decision::Found(ids)),
             // The simulated Raft announces a node without a log to the leader.
             FoundingStep::Join(_) | FoundingStep::Wait(_) => None,
@@ -188,7 +176,7 @@ impl Machine {
 
     fn end_search(
         &mut self,
-        found: BTreeMap<u64, Introduction>,
+        introductions: BTreeMap<u64, Introduction>,
         env: &Environment,
     ) -> Option<Decision> {
         let is_empty = |number: u64| {
@@ -197,14 +185,17 @@ impl Machine {
         };
         let advance = |mark: UsageMark| mark.advance(self.usage_mark(), is_empty);
         self.process.unused_at = self.process.unused_at.and_then(advance);
-        let own = self.introduction(env);
-        let others = found.into_values().collect::<Vec<_>>();
+        let local = self.introduction(env);
+        let others = introductions.into_values().collect::<Vec<_>>();
         let process = &mut self.process;
-        match process.sole_member.end_search(&own, &others) {
+        match process.sole_member.end_search(&local, &others) {
             SearchOutcome::Serve => process.is_held = process.is_yielding,
             SearchOutcome::Repeat => {}
             SearchOutcome::Wait { .. } => process.is_held = true,
-            SearchOutcome::Yield { .. } => (process.is_held, process.is_yielding) = (true, true),
+            SearchOutcome::Yield { .. } => {
+                process.is_held = true;
+                process.is_yielding = true;
+            }
         }
         let is_applied = self.chain.index() == self.raft.last_index();
         (process.is_yielding && is_applied && process.unused_at.is_some())
@@ -225,7 +216,7 @@ impl Machine {
         }
     }
 
-    fn report(&mut self, asked: &ChainPoint, env: &Environment) -> ChainReport {
+    fn report(&mut self, requested: &ChainPoint, env: &Environment) -> ChainReport {
         let members = self.raft.statuses(env.now);
         let view = self.raft.view(&members);
         let is_confirmed = if env.mutant == Some(RecoveryMutant::LeaderOpinionTrusted) {
@@ -235,8 +226,8 @@ impl Machine {
         };
         ChainReport {
             point: self.point(env),
-            point_at: self.process.journal.at(asked.index),
-            block_hash: self.block_hash(asked.number),
+            point_at: self.process.journal.at(requested.index),
+            block_hash: self.block_hash(requested.number),
             last_log_index: self.raft.last_index(),
             leads: self.leads(env.now),
             is_confirmed,

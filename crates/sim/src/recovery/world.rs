@@ -1,94 +1,31 @@
 //! The phases of a recovery run, its clock and its network.
 
 use super::{
-    Mistake, RecoveryMutant, RecoverySummary, Safeguard,
-    clients::EntryKind,
+    Mistake, RecoveryMutant, RecoverySummary,
+    environment::{EntryKind, Environment, Transactions},
     invariants::Violation,
-    machine::{Machine, Packet},
-    preservation::Transactions,
+    machine::Machine,
+    messages::Packet,
     rounds::Decision,
 };
 use crate::{
-    chain::ChainConfig, members::Members, network::Network, raft::Raft, rng::Rng, store::Disk,
-    trace::Trace, workload::small_genesis,
+    chain::ChainConfig,
+    members::Members,
+    network::Network,
+    raft::Raft,
+    rng::Rng,
+    store::Disk,
+    trace::{SIMULATOR_TRACE_ID, Trace},
+    workload::small_genesis,
 };
-use alloy_primitives::B256;
-use blockraft_membership::{ChainPoint, LogView};
+use blockraft_membership::LogView;
 use blockraft_primitives::{NodeId, limits::POOL_TX_COUNT_MAX, node_number};
 use std::collections::BTreeMap;
 
 /// The interval at which every machine is advanced.
 const TICK_MS: u64 = 20;
-/// The time that each goal of a quiet phase may take.
+/// The simulated time within which a cluster without faults must elect a leader, or converge.
 const PATIENCE_MS: u64 = 20_000;
-
-/// Everything around the machines.
-#[derive(Debug)]
-pub(super) struct Environment {
-    pub(super) now: u64,
-    pub(super) rng: Rng,
-    pub(super) network: Network,
-    pub(super) machine_count: u64,
-    /// The number of entries that a log retains before the persisted position.
-    pub(super) log_kept: u64,
-    /// The number of blocks that a pulled chain has.
-    pub(super) blocks_kept: usize,
-    /// The only kind of entry that leaders propose at present, if there is one.
-    pub(super) only_kind: Option<EntryKind>,
-    /// The only kind of the entries that a rollback loses, if there is one.
-    pub(super) lost_kind: Option<EntryKind>,
-    /// Whether entries of all kinds follow those of that kind, and are lost with them.
-    pub(super) loses_later_blocks: bool,
-    /// Whether the entries that a rollback loses are only in logs, and in no database.
-    pub(super) loses_log_tail: bool,
-    /// The additional time for which the machines that keep those entries are down, so that they
-    /// need a transfer.
-    pub(super) absence_ms: u64,
-    /// Whether machines write their applied steps to their databases at present.
-    pub(super) is_persisting: bool,
-    /// The last id that was prepared for a leadership. The counter stands for a random number.
-    pub(super) leadership_id: u64,
-    /// The first id that any machine has applied for each term.
-    pub(super) applied_ids: BTreeMap<u64, u64>,
-    pub(super) transactions: Transactions,
-    pub(super) omitted: Option<Safeguard>,
-    pub(super) can_unwind: bool,
-    /// Whether some transactions are admitted. Otherwise all are in instant blocks.
-    pub(super) uses_pool: bool,
-    /// The height to which clients revert.
-    pub(super) reverts_to: u64,
-    pub(super) mutant: Option<RecoveryMutant>,
-    pub(super) is_faulty: bool,
-    pub(super) corrupts_next_block: bool,
-    /// The hash of the block with a wrong root.
-    pub(super) wrong_block: Option<B256>,
-    pub(super) trace: Trace,
-    pub(super) summary: RecoverySummary,
-    /// Packets with sender and receiver, by their time of arrival.
-    packets: BTreeMap<u64, Vec<(NodeId, NodeId, Packet)>>,
-}
-
-impl Environment {
-    /// Sends a packet to a Raft id, or to a machine by its number.
-    pub(super) fn send(&mut self, from: NodeId, to: NodeId, packet: Packet) {
-        let source = node_number(from);
-        let target = node_number(to);
-        if source != target && target < self.machine_count {
-            for delay in self.network.send(source, target, &mut self.rng) {
-                self.packets.entry(self.now + delay).or_default().push((from, to, packet.clone()));
-            }
-        }
-    }
-
-    pub(super) fn note(&mut self, node: NodeId, text: String) {
-        self.trace.line(self.now, node, || text);
-    }
-
-    /// Returns whether a history includes the block with a wrong root.
-    pub(super) fn is_tainted(&self, history: &[ChainPoint]) -> bool {
-        self.wrong_block.is_some_and(|hash| history.iter().any(|point| point.hash == hash))
-    }
-}
 
 #[derive(Debug)]
 pub(super) struct World {
@@ -104,7 +41,8 @@ impl World {
         let mut rng = Rng::new(seed);
         let mistakes = [Mistake::Wipe, Mistake::WrongRoot, Mistake::Rollback, Mistake::Restore];
         let mistake = mistakes.get((seed % 5) as usize).copied();
-        // Runs without a mistake combine what most resembles a second chain: reverts and transfers.
+        // Runs with only ordinary faults combine reverts and state transfers, which look most like
+        // a diverged chain.
         let machine_count = [3, 3, 5][rng.index(3)];
         let can_unwind = mistake.is_none() || rng.chance(500);
         let genesis = small_genesis(can_unwind);
@@ -152,17 +90,19 @@ impl World {
 
     pub(super) fn run(&mut self) -> Result<(), Violation> {
         self.run_until("members_converge", Self::has_converged)?;
-        (self.env.is_faulty, self.load) = (true, 300);
+        self.env.is_faulty = true;
+        self.load = 300;
         self.run_for(if self.mistake.is_some() { 1000 } else { 4000 })?;
         if let Some(mistake) = self.mistake {
             self.make_mistake(mistake)?;
             self.excuse_destroyed_transactions();
         }
-        let length_ms = self.env.rng.within(200..=3000);
-        self.run_for(length_ms + self.env.absence_ms)?;
+        let duration_ms = self.env.rng.within(200..=3000);
+        self.run_for(duration_ms + self.env.absence_ms)?;
 
-        self.env.note(9, "faults stop".to_owned());
-        (self.env.is_faulty, self.env.corrupts_next_block) = (false, false);
+        self.env.note(SIMULATOR_TRACE_ID, "faults stop".to_owned());
+        self.env.is_faulty = false;
+        self.env.corrupts_next_block = false;
         // Half of the clusters must recover without new entries.
         self.load = [0, 50][self.env.rng.index(2)];
         // A head with a wrong root cannot be transferred, so a majority that has adopted it needs a
@@ -211,18 +151,18 @@ impl World {
         })
     }
 
-    pub(super) fn run_for(&mut self, length_ms: u64) -> Result<(), Violation> {
-        (0..length_ms / TICK_MS).try_for_each(|_| self.tick())
+    pub(super) fn run_for(&mut self, duration_ms: u64) -> Result<(), Violation> {
+        (0..duration_ms / TICK_MS).try_for_each(|_| self.tick())
     }
 
     fn run_until(
         &mut self,
         invariant: &'static str,
-        is_reached: fn(&Self) -> bool,
+        condition: fn(&Self) -> bool,
     ) -> Result<(), Violation> {
         for _ in 0..PATIENCE_MS / TICK_MS {
             self.tick()?;
-            if is_reached(self) {
+            if condition(self) {
                 return Ok(());
             }
         }
@@ -242,32 +182,33 @@ impl World {
         if self.env.is_faulty && self.env.rng.chance(35) {
             self.inject_fault();
         }
-        (0..self.machines.len()).try_for_each(|at| self.tick_machine(at))
+        (0..self.machines.len()).try_for_each(|machine_index| self.tick_machine(machine_index))
     }
 
     fn deliver(&mut self, from: NodeId, to: NodeId, packet: Packet) -> Result<(), Violation> {
-        let at = node_number(to) as usize;
-        if !self.machines[at].is_running()
-            || (to != self.machines[at].id() && to != node_number(to))
+        let machine_index = node_number(to) as usize;
+        if !self.machines[machine_index].is_running()
+            || (to != self.machines[machine_index].id() && to != node_number(to))
         {
             return Ok(());
         }
         if let Packet::State { disk, .. } = &packet
-            && !self.verify_pulled(at, from, &disk.ledger)?
+            && !self.verify_pulled(machine_index, from, &disk.ledger)?
         {
             return Ok(());
         }
-        self.machines[at].receive(from, packet, &mut self.env);
-        self.machines[at].flush(&mut self.env);
+        self.machines[machine_index].receive(from, packet, &mut self.env);
+        self.machines[machine_index].flush(&mut self.env);
         Ok(())
     }
 
-    fn tick_machine(&mut self, at: usize) -> Result<(), Violation> {
-        let candidate = &self.machines[at];
-        let waits = candidate.raft.is_election_due(self.env.now) && !self.wins_pre_vote(candidate);
-        let machine = &mut self.machines[at];
+    fn tick_machine(&mut self, machine_index: usize) -> Result<(), Violation> {
+        let candidate = &self.machines[machine_index];
+        let defers_election =
+            candidate.raft.is_election_due(self.env.now) && !self.wins_pre_vote(candidate);
+        let machine = &mut self.machines[machine_index];
         let env = &mut self.env;
-        if waits {
+        if defers_election {
             machine.raft.reset_election(env.now, &mut env.rng);
         }
         if let Some(starts_at) = machine.starts_at {
@@ -285,18 +226,18 @@ impl World {
             return Ok(());
         }
         let decision = machine.end_round(env);
-        self.check_alarms(&self.machines[at])?;
-        decision.map_or(Ok(()), |decision| self.carry_out(at, decision))
+        self.check_alarms(&self.machines[machine_index])?;
+        decision.map_or(Ok(()), |decision| self.carry_out(machine_index, decision))
     }
 
-    fn carry_out(&mut self, at: usize, decision: Decision) -> Result<(), Violation> {
-        self.check_decision(&self.machines[at], &decision)?;
+    fn carry_out(&mut self, machine_index: usize, decision: Decision) -> Result<(), Violation> {
+        self.check_decision(&self.machines[machine_index], &decision)?;
         if matches!(decision, Decision::Abandon)
             && let Some(leader) = self.machines.iter().find(|it| it.leads(self.env.now))
         {
-            self.machines[at].count_difference(&leader.chain.ledger, &mut self.env);
+            self.machines[machine_index].count_difference(&leader.chain.ledger, &mut self.env);
         }
-        let machine = &mut self.machines[at];
+        let machine = &mut self.machines[machine_index];
         let env = &mut self.env;
         env.note(machine.id(), format!("decides {decision:?}"));
         match decision {
@@ -317,7 +258,7 @@ impl World {
         Ok(())
     }
 
-    /// Stands for openraft's pre-vote, without which a member that gets no votes would depose every
+    /// Simulates openraft's pre-vote, without which a member that gets no votes would depose every
     /// leader.
     fn wins_pre_vote(&self, candidate: &Machine) -> bool {
         let grants = |id| {

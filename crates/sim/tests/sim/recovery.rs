@@ -1,5 +1,5 @@
-//! Seeds of a cluster that recovers from a mistake, and the bugs that are planted in it.
-//! The variables of `seeds.rs` apply.
+//! Seeds of a cluster that recovers from a fault outside Raft's model, and the bugs that are
+//! planted in it. The environment variables of `seeds.rs` apply.
 
 use crate::seeds::number;
 use blockraft_sim::{
@@ -26,7 +26,7 @@ fn every_invariant_holds_after_faults_outside_the_raft_model() {
         }
         summaries.push(outcome.summary);
     }
-    let sum = |of: fn(&RecoverySummary) -> u64| summaries.iter().map(of).sum::<u64>();
+    let sum = |count_of: fn(&RecoverySummary) -> u64| summaries.iter().map(count_of).sum::<u64>();
     let events = [
         (
             "wrong roots condemned",
@@ -78,7 +78,7 @@ fn members_that_joined_two_leaders_of_a_term_at_different_indexes_notice_it() {
 
 #[test]
 fn recovery_simulator_detects_every_planted_bug() {
-    // A seed modulo 5 selects the mistake.
+    // A seed modulo 5 selects the fault outside Raft's model.
     for (mutant, first, expected) in [
         (RecoveryMutant::InstantBlocksUnused, 3, "used_chain_is_kept"),
         (RecoveryMutant::LeaderOpinionTrusted, 1, "majority_keeps_its_chain"),
@@ -102,7 +102,7 @@ fn recovery_simulator_detects_every_planted_bug() {
 #[test]
 fn acknowledged_transactions_are_lost_without_any_one_safeguard() {
     // A seed modulo 40 selects the kind of rollback, and modulo 120 whether blocks follow a lost
-    // setting. Each search begins at a seed that has shown the loss.
+    // setting. Each search starts at a seed that has shown the loss.
     for (loss, safeguard, first, step) in [
         ("a crashed member's last receipt", Safeguard::TruncatedTail, 857, 40),
         ("the same after a cut of the log", Safeguard::PurgedTail, 157, 40),

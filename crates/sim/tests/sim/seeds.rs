@@ -1,5 +1,5 @@
-//! Seeds that must pass. `BLOCKRAFT_SIM_SEEDS=10000` runs as many instead of the fixed ones, from
-//! `BLOCKRAFT_SIM_FIRST` on; `BLOCKRAFT_SIM_SEED=N` replays one and prints its trace.
+//! Seeds that must pass. `BLOCKRAFT_SIM_SEEDS=10000` runs that many seeds instead of the fixed
+//! ones, from `BLOCKRAFT_SIM_FIRST` on; `BLOCKRAFT_SIM_SEED=N` replays one and prints its trace.
 
 use blockraft_sim::{InstantCounts, Options, Outcome, run};
 

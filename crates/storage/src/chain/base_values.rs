@@ -7,7 +7,7 @@ use alloy_primitives::{B256, Bytes};
 use blockraft_primitives::BaseValue;
 
 impl Chain {
-    /// Durably adds values, skipping keys that already have one.
+    /// Durably adds base values, skipping keys that already have one.
     pub(crate) fn add_base_values(&self, values: &[BaseValue]) -> Result<(), StorageError> {
         let tx = self.env.write()?;
         for BaseValue { key, bytes } in values {
@@ -20,19 +20,21 @@ impl Chain {
         tx.commit()
     }
 
-    /// Returns a value. A damaged one counts as missing: it is fetched and added again.
+    /// Returns the base value with this key. A damaged one counts as missing: it is fetched and
+    /// added again.
     pub(crate) fn base_value(&self, key: &B256) -> Result<Option<Bytes>, StorageError> {
         let tx = self.env.read()?;
         Ok(tx.get(BASE_VALUES, &key[..])?.and_then(|record| decode(key, &record)))
     }
 
-    /// Returns about `bytes_max` of values from a key on, and the key that follows them.
+    /// Returns about `bytes_max` bytes of base values, starting at the key `from`, and the key of
+    /// the next value.
     pub(crate) fn base_values(
         &self,
         from: &B256,
         bytes_max: usize,
     ) -> Result<(Vec<BaseValue>, Option<B256>), StorageError> {
-        let damaged =
+        let corruption_error =
             || StorageError::corrupt(BASE_VALUES.name, "a value does not match its checksum");
         let tx = self.env.read()?;
         let mut records = tx.cursor(BASE_VALUES)?;
@@ -40,12 +42,15 @@ impl Chain {
         let mut size = 0;
         let mut next = records.seek(&from[..])?;
         while let Some((key, record)) = next {
-            let key = B256::try_from(&key[..]).map_err(|_| damaged())?;
+            let key = B256::try_from(&key[..]).map_err(|_| corruption_error())?;
             if size >= bytes_max {
                 return Ok((values, Some(key)));
             }
             size += key.len() + record.len();
-            values.push(BaseValue { key, bytes: decode(&key, &record).ok_or_else(damaged)? });
+            values.push(BaseValue {
+                key,
+                bytes: decode(&key, &record).ok_or_else(corruption_error)?,
+            });
             next = records.next()?;
         }
         Ok((values, None))

@@ -1,22 +1,21 @@
 //! Block storage: reading blocks from the table or from segments, appending, and unwinding.
 //!
-//! Every read verifies checksums. A block that fails is noted for `repair.rs`, and the reader gets
-//! an error.
+//! Every read verifies checksums. A block that fails is marked as damaged for `repair.rs`, and the
+//! reader gets an error.
 
 use super::{
     cache::Cache,
     catalog::{self, Extent, HEAD},
-    excerpt::Selector,
     index::{Index, IndexRun},
     keys::{self, Key},
-    maintenance::MaintenanceState,
+    maintenance_state::MaintenanceState,
     record::{self, BlockRecord, Part, Values},
     run::Posting,
     segment::SegmentReader,
     slices::SlicedBlock,
 };
 use crate::{
-    StorageError, TransactionLocation,
+    StorageError,
     datadir::sync_dir,
     mdbx::env::{Env, ReadTx, WriteTx},
     tables::{ACCESS_LISTS, BLOCK_META, BLOCKS, SEGMENTS},
@@ -42,7 +41,7 @@ use std::{
     },
 };
 
-/// The subfolder of the chain's folder that holds segments and runs.
+/// The subfolder of the chain's folder that holds segment files and index runs.
 const FOLDER: &str = "segments";
 /// Memory of a decoded block, as a multiple of its stored size.
 const DECODED_FACTOR: usize = 4;
@@ -53,15 +52,15 @@ pub(crate) struct Blocks {
     pub(super) env: Arc<Env>,
     pub(super) segments: SegmentReader,
     pub(super) index: Index,
-    /// Held by everything that lists or deletes a file, and taken before the environment's write
-    /// transaction.
+    /// The lock for adding a file to the catalog or deleting one. It is taken before the
+    /// environment's write transaction.
     pub(super) maintenance: Mutex<MaintenanceState>,
     /// Blocks that a read or a scrub has found damaged.
     pub(super) damaged: Mutex<BTreeSet<u64>>,
     /// The number of unwinds so far. A block that was read before an unwind may no longer be
     /// canonical.
     pub(super) unwinds: AtomicU64,
-    /// Whether the other members were asked for the missing older blocks, and none has them.
+    /// Whether the missing older blocks were requested from the other members, and none has them.
     pub(crate) are_older_unavailable: AtomicBool,
     /// Cache of decoded blocks, keyed by unwind count and block number.
     decoded: Cache<(u64, u64), SealedBlock>,
@@ -75,8 +74,9 @@ pub(crate) struct Blocks {
 /// The storage location of a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Place {
+    /// The MDBX table of unsealed blocks.
     Table,
-    /// The id and the size of a file.
+    /// A segment file, given by its id and its size in bytes.
     Segment(u64, u64),
 }
 
@@ -101,7 +101,7 @@ impl Blocks {
             sliced: Cache::new(BLOCK_CACHE_BYTES_MAX),
             queued_keys: Cache::new(INDEX_CACHE_BYTES_MAX),
         };
-        // A damaged list of runs is an empty one: the index is made again.
+        // A damaged list of runs is treated as empty, so the index is rebuilt.
         let runs = catalog::runs(&blocks.env.read()?)?.unwrap_or_default();
         let runs = runs.into_iter().map(|run| IndexRun::open(run.clone(), blocks.run_path(run.id)));
         blocks.index.publish(extent, runs.collect());
@@ -126,10 +126,12 @@ impl Blocks {
         Ok(Extent::read(&self.env.read()?)?.sealed)
     }
 
-    /// Returns a header; `None` above the last block and below the genesis block.
+    /// Returns a block's header, or `None` if the number is above the head or below the genesis
+    /// block.
     ///
     /// # Errors
-    /// [`StorageError::BlockPruned`] below the first block, as from all reads here.
+    /// [`StorageError::BlockPruned`] if the block is below the first stored one. The other block
+    /// reads fail in the same way.
     pub(crate) fn header(&self, number: u64) -> Result<Option<Sealed<Header>>, StorageError> {
         self.read_header(number, record::decode_header)
     }
@@ -144,8 +146,8 @@ impl Blocks {
         if let Some(block) = self.decoded.get(&key) {
             return Ok(Some(block));
         }
-        self.read(number, |tx, place| {
-            let values = self.values(tx, &self.segments, place, number)?;
+        self.read(number, |tx, location| {
+            let values = self.values(tx, &self.segments, location, number)?;
             let bytes: usize = values.iter().map(|value| value.len()).sum();
             let block = Arc::new(record::decode(number, &values)?.0);
             self.decoded.insert(key, block.clone(), DECODED_FACTOR * bytes);
@@ -153,11 +155,11 @@ impl Blocks {
         })
     }
 
-    /// Returns the block access list of a block, RLP.
+    /// Returns the RLP-encoded block access list of a block.
     pub(crate) fn access_list(&self, number: u64) -> Result<Option<Bytes>, StorageError> {
-        let list = self.read(number, |tx, place| {
+        let list = self.read(number, |tx, location| {
             let Some(list) = stored_access_list(tx, number)? else { return Ok(None) };
-            let header = self.value(tx, &self.segments, place, number, Part::Header)?;
+            let header = self.value(tx, &self.segments, location, number, Part::Header)?;
             record::verify_access_list(record::decode_header(number, &header)?.inner(), &list)?;
             Ok(Some(list))
         });
@@ -180,9 +182,9 @@ impl Blocks {
             };
             bytes += record.size_bytes();
             // A parent mismatch means that the chain was unwound between two reads.
-            let ends =
+            let ends_batch =
                 |last: &BlockRecord| bytes > bytes_max || last.hash() != record.parent_hash();
-            if records.last().is_some_and(ends) {
+            if records.last().is_some_and(ends_batch) {
                 break;
             }
             records.push(record);
@@ -191,26 +193,14 @@ impl Blocks {
     }
 
     pub(crate) fn number_of(&self, hash: &B256) -> Result<Option<u64>, StorageError> {
-        let check = |number| {
+        let verify_candidate = |number| {
             let found = unless_pruned(self.hash(number))?;
             Ok::<_, StorageError>((found == Some(*hash)).then_some(number))
         };
-        if let Some(genesis) = check(self.genesis()?)? {
+        if let Some(genesis) = verify_candidate(self.genesis()?)? {
             return Ok(Some(genesis));
         }
-        self.index.lookup(keys::block_hash(hash), check)
-    }
-
-    pub(crate) fn transaction(
-        &self,
-        hash: &B256,
-    ) -> Result<Option<TransactionLocation>, StorageError> {
-        let check = |number| {
-            let excerpt = unless_pruned(self.excerpt(number, Selector::Hash(hash)))?;
-            let index = excerpt.and_then(|excerpt| Some(excerpt.transactions.first()?.index));
-            Ok::<_, StorageError>(index.map(|index| TransactionLocation { block: number, index }))
-        };
-        self.index.lookup(keys::transaction(hash), check)
+        self.index.lookup(keys::block_hash(hash), verify_candidate)
     }
 
     /// Returns the name and the estimated bytes of each cache.
@@ -226,32 +216,33 @@ impl Blocks {
         ]
     }
 
-    /// Writes blocks that follow the last one.
+    /// Appends blocks after the current head.
     pub(super) fn append(
         &self,
         tx: &WriteTx<'_>,
         blocks: &[&CommittedBlock],
     ) -> Result<(), StorageError> {
         blocks.first().map_or(Ok(()), |first| set_genesis_if_empty(tx, first.block.number()))?;
-        for (at, CommittedBlock { block, diff, access_list }) in blocks.iter().enumerate() {
+        for (index, CommittedBlock { block, diff, access_list }) in blocks.iter().enumerate() {
             let (values, keys) = record::encode(block, diff);
             self.put(tx, block.number(), &values, &keys, access_list.as_ref())?;
-            if at + 1 == blocks.len() {
+            if index + 1 == blocks.len() {
                 set_head(tx, block.number(), &values[0])?;
             }
         }
         Ok(())
     }
 
-    /// Deletes the blocks above `head`, and runs `also` in the same MDBX transaction. A segment is
-    /// not rewritten; only its listed range shrinks.
+    /// Deletes the blocks above `head`, and calls `write_more` in the same MDBX transaction. A
+    /// segment is not rewritten; only its range in the catalog shrinks.
     pub(crate) fn truncate(
         &self,
         head: u64,
-        also: impl FnOnce(&WriteTx<'_>) -> Result<(), StorageError>,
+        write_more: impl FnOnce(&WriteTx<'_>) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
-        let (mut state, end) = (self.maintenance.lock(), head + 1);
-        let (before, segments) = {
+        let mut state = self.maintenance.lock();
+        let end = head + 1;
+        let (old_extent, segments) = {
             let tx = self.env.read()?;
             (Extent::read(&tx)?, catalog::segments(&tx, end)?)
         };
@@ -259,26 +250,26 @@ impl Blocks {
             Part::Header.verify(number, value).map(|_| value.to_vec())
         })?;
         let header = header.ok_or_else(|| StorageError::corrupt("blocks", "a block is missing"))?;
-        let postings = self.postings_in_table(before.table.max(end)..before.end)?;
+        let postings = self.postings_in_table(old_extent.table.max(end)..old_extent.end)?;
         let mut runs = self.index.runs();
         runs.iter_mut().for_each(|run| run.listed.blocks.end = run.listed.blocks.end.min(end));
-        let (gone, cut): (Vec<_>, Vec<_>) =
+        let (obsolete_segments, truncated_segments): (Vec<_>, Vec<_>) =
             segments.into_iter().partition(|segment| segment.blocks.start >= end);
 
         let tx = self.env.write()?;
-        also(&tx)?;
+        write_more(&tx)?;
         for table in [BLOCKS, ACCESS_LISTS, SEGMENTS] {
             catalog::delete_rows(&tx, table, end..u64::MAX)?;
         }
-        for mut segment in cut {
+        for mut segment in truncated_segments {
             segment.blocks.end = end;
             catalog::list_segment(&tx, &segment)?;
         }
         set_head(&tx, head, &header)?;
-        if end < before.sealed {
+        if end < old_extent.sealed {
             state.abandon_merge();
         }
-        self.commit(&state, tx, runs, &gone, |extent| {
+        self.commit(&state, tx, runs, &obsolete_segments, |extent| {
             for bound in [&mut extent.first, &mut extent.sealed, &mut extent.table] {
                 *bound = end.min(*bound);
             }
@@ -316,25 +307,26 @@ impl Blocks {
         segments: &SegmentReader,
         number: u64,
     ) -> Result<Option<BlockRecord>, StorageError> {
-        self.read(number, |tx, place| {
-            let values = self.values(tx, segments, place, number)?;
+        self.read(number, |tx, location| {
+            let values = self.values(tx, segments, location, number)?;
             BlockRecord::new(number, values, stored_access_list(tx, number)?)
         })
     }
 
-    /// Returns the values of a block as they are stored; a missing row is an empty value.
+    /// Returns the stored header, body and receipts of a block, unverified. A missing row gives an
+    /// empty value.
     pub(super) fn values(
         &self,
         tx: &ReadTx<'_>,
         segments: &SegmentReader,
-        place: Place,
+        location: Place,
         number: u64,
     ) -> Result<Values, StorageError> {
-        if let Place::Segment(id, bytes) = place {
+        if let Place::Segment(id, bytes) = location {
             return segments.check(id, bytes).and_then(|()| segments.values(id, number));
         }
         let [header, body, receipts] =
-            Part::STORED.map(|part| self.value(tx, segments, place, number, part));
+            Part::STORED.map(|part| self.value(tx, segments, location, number, part));
         Ok([header?, body?, receipts?])
     }
 
@@ -363,7 +355,7 @@ impl Blocks {
         self.segments.folder().join(format!("{id:010}.index"))
     }
 
-    /// Runs `read` on a stored block, and notes the block as damaged if that fails.
+    /// Runs `read` on a stored block, and marks the block as damaged if that fails.
     pub(super) fn read<T>(
         &self,
         number: u64,
@@ -371,10 +363,10 @@ impl Blocks {
     ) -> Result<Option<T>, StorageError> {
         let attempt = || {
             let tx = self.env.read()?;
-            place(&tx, number)?.map(|place| read(&tx, place)).transpose()
+            place(&tx, number)?.map(|location| read(&tx, location)).transpose()
         };
         let result = match attempt() {
-            // The segment may have been deleted or replaced since the transaction began.
+            // The segment may have been deleted or replaced since the MDBX transaction started.
             Err(StorageError::Io { .. }) => attempt(),
             result => result,
         };
@@ -388,11 +380,11 @@ impl Blocks {
         &self,
         tx: &ReadTx<'_>,
         segments: &SegmentReader,
-        place: Place,
+        location: Place,
         number: u64,
         part: Part,
     ) -> Result<Bytes, StorageError> {
-        match place {
+        match location {
             Place::Table => {
                 let row = tx.get(BLOCKS, &part.key(number))?;
                 Ok(row.map(|row| Bytes::copy_from_slice(&row)).unwrap_or_default())
@@ -408,8 +400,8 @@ impl Blocks {
         number: u64,
         decode: impl Fn(u64, &[u8]) -> Result<T, StorageError>,
     ) -> Result<Option<T>, StorageError> {
-        let read = self.read(number, |tx, place| {
-            decode(number, &self.value(tx, &self.segments, place, number, Part::Header)?)
+        let read = self.read(number, |tx, location| {
+            decode(number, &self.value(tx, &self.segments, location, number, Part::Header)?)
         });
         read.or_else(|error| {
             // The checksum covers the block number, so the head's copy decodes only if `number` is
@@ -421,7 +413,8 @@ impl Blocks {
     }
 
     fn postings_in_table(&self, blocks: Range<u64>) -> Result<Vec<Posting>, StorageError> {
-        let (tx, mut postings) = (self.env.read()?, Vec::new());
+        let tx = self.env.read()?;
+        let mut postings = Vec::new();
         for number in blocks {
             postings.extend(self.keys_in_table(&tx, number)?.into_iter().map(|key| (key, number)));
         }
@@ -467,7 +460,7 @@ pub(super) fn set_genesis_if_empty(tx: &WriteTx<'_>, number: u64) -> Result<(), 
     Extent::update(tx, set).map(drop)
 }
 
-/// Records the last block.
+/// Records block `number` as the head, and stores a second copy of its header.
 pub(crate) fn set_head(tx: &WriteTx<'_>, number: u64, header: &[u8]) -> Result<(), StorageError> {
     Extent::update(tx, |extent| extent.end = number + 1)?;
     tx.put(BLOCK_META, HEAD, header)
@@ -477,7 +470,10 @@ fn stored_access_list(tx: &ReadTx<'_>, number: u64) -> Result<Option<Bytes>, Sto
     Ok(tx.get(ACCESS_LISTS, &number.to_be_bytes())?.map(|list| Bytes::copy_from_slice(&list)))
 }
 
-fn unless_pruned<T>(read: Result<Option<T>, StorageError>) -> Result<Option<T>, StorageError> {
+/// Treats a pruned block as a missing one.
+pub(super) fn unless_pruned<T>(
+    read: Result<Option<T>, StorageError>,
+) -> Result<Option<T>, StorageError> {
     match read {
         Err(StorageError::BlockPruned { .. }) => Ok(None),
         read => read,

@@ -1,4 +1,5 @@
-//! Bytes of a block's body: three RLP items, the third only where the block has withdrawals.
+//! The stored encoding of a block's body: the transactions, the ommers and, from Shanghai on, the
+//! withdrawals, as consecutive RLP items.
 
 use alloy_consensus::Header;
 use alloy_eips::eip4895::Withdrawals;
@@ -26,7 +27,7 @@ pub(crate) fn encode_body(block: &SealedBlock) -> Vec<u8> {
     out
 }
 
-/// Reads [`encode_body`] back.
+/// Decodes a block body that [`encode_body`] has encoded.
 pub(crate) fn decode_body(bytes: &[u8]) -> Result<Body, EntryError> {
     let mut rest = bytes;
     let transactions = decode_transactions(&mut rest)?;

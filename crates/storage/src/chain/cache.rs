@@ -16,12 +16,13 @@ pub struct Cache<K, V> {
     entries: quick_cache::sync::Cache<K, (Arc<V>, usize), CappedBytes>,
 }
 
-/// Weighs an entry by its bytes, up to the most that the cache admits.
+/// Weighs a cache entry by its size in bytes, capped at the largest weight that the cache admits.
 #[derive(Clone)]
 struct CappedBytes(u64);
 
 impl<K, V> Weighter<K, (V, usize)> for CappedBytes {
-    fn weight(&self, _: &K, (_, bytes): &(V, usize)) -> u64 {
+    fn weight(&self, _: &K, entry: &(V, usize)) -> u64 {
+        let (_, bytes) = entry;
         self.0.min(*bytes as u64)
     }
 }

@@ -12,7 +12,8 @@ use std::{borrow::Cow, ops::Range};
 
 const EXTENT: &[u8] = b"extent";
 const RUNS: &[u8] = b"runs";
-/// A second copy of the last header, without which a node could neither start nor be repaired.
+/// The key of a second copy of the head's header. Without that header, a node could neither start
+/// nor be repaired.
 pub(super) const HEAD: &[u8] = b"head";
 
 /// The ranges of stored blocks, by location. The genesis block always stays in the table.
@@ -23,25 +24,29 @@ pub(super) const HEAD: &[u8] = b"head";
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Extent {
     pub(crate) genesis: u64,
+    /// The first stored block after the genesis block.
     pub(super) first: u64,
+    /// The first block after those in segment files.
     pub(crate) sealed: u64,
     /// The first block in the table after the genesis block. It equals `sealed` once
     /// `migrate/blocks.rs` has run.
     pub(crate) table: u64,
+    /// The number after that of the head.
     pub(crate) end: u64,
-    /// An upper bound on file ids: every listed file has a lower one.
+    /// An upper bound on file ids: every file in the catalog has a lower one.
     pub(super) next_file: u64,
 }
 
-/// A listed segment or run.
+/// The catalog's description of a segment file or an index run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Listed {
     pub(super) id: u64,
     /// The valid block range of the file. The file may hold more blocks, which were unwound or
     /// pruned.
     pub(super) blocks: Range<u64>,
+    /// The size of the file.
     pub(super) bytes: u64,
-    /// Postings of a run; zero for a segment.
+    /// The number of postings in an index run; zero for a segment.
     pub(super) postings: u64,
 }
 
@@ -58,7 +63,7 @@ impl Extent {
         [self.first, self.sealed, self.table] = [first; 3];
     }
 
-    /// Changes the row and returns its new value.
+    /// Applies `change` to the stored extent and returns the result.
     pub(crate) fn update(
         tx: &WriteTx<'_>,
         change: impl FnOnce(&mut Self),
@@ -79,14 +84,14 @@ impl Extent {
 /// Returns the segment that holds a block.
 pub(super) fn segment_of(tx: &ReadTx<'_>, number: u64) -> Result<Listed, StorageError> {
     let row = tx.cursor(SEGMENTS)?.seek(&number.to_be_bytes())?;
-    let listed = row.and_then(|(key, value)| checksum::decode::<Listed>(&key, &value));
-    listed.filter(|listed| listed.blocks.contains(&number)).ok_or_else(|| {
+    let entry = row.and_then(|(key, value)| checksum::decode::<Listed>(&key, &value));
+    entry.filter(|entry| entry.blocks.contains(&number)).ok_or_else(|| {
         StorageError::corrupt("the list of segments", format!("it lacks block {number}"))
     })
 }
 
-/// Returns the segments from the one that holds block `from` on, without those whose rows are
-/// damaged.
+/// Returns the catalog entries of the segments, starting with the one that holds block `from`.
+/// Damaged rows are skipped.
 pub(super) fn segments(tx: &ReadTx<'_>, from: u64) -> Result<Vec<Listed>, StorageError> {
     let mut table = tx.cursor(SEGMENTS)?;
     let mut segments = Vec::new();
@@ -103,7 +108,7 @@ pub(super) fn list_segment(tx: &WriteTx<'_>, segment: &Listed) -> Result<(), Sto
     tx.put(SEGMENTS, &key, &checksum::encode(&key, segment))
 }
 
-/// Returns the runs in the order of their blocks; `None` if the row is damaged.
+/// Returns the catalog entries of the index runs in block order, or `None` if their row is damaged.
 pub(super) fn runs(tx: &ReadTx<'_>) -> Result<Option<Vec<Listed>>, StorageError> {
     Ok(tx.get(BLOCK_META, RUNS)?.map_or(Some(Vec::new()), |row| checksum::decode(RUNS, &row)))
 }

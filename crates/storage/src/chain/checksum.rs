@@ -3,7 +3,7 @@
 
 use serde::{Serialize, de::DeserializeOwned};
 
-/// Length of a checksum, bytes.
+/// Length of a CRC-32C checksum in bytes.
 pub(super) const CHECKSUM_BYTES: usize = 4;
 
 /// Appends the checksum to `bytes`.
@@ -12,7 +12,7 @@ pub(super) fn append(key: &[u8], mut bytes: Vec<u8>) -> Vec<u8> {
     bytes
 }
 
-/// Returns a value without its checksum; `None` if the checksum is wrong.
+/// Verifies a value's checksum and returns the value without it, or `None` on a mismatch.
 pub(super) fn verify<'a>(key: &[u8], value: &'a [u8]) -> Option<&'a [u8]> {
     let (bytes, checksum) = value.split_last_chunk()?;
     (of(key, bytes) == *checksum).then_some(bytes)
@@ -23,7 +23,7 @@ pub(super) fn encode(key: &[u8], value: &impl Serialize) -> Vec<u8> {
     append(key, postcard::to_stdvec(value).expect("numbers and bytes always serialise"))
 }
 
-/// Reads [`encode`] back; `None` if the bytes are damaged.
+/// Verifies and decodes the output of [`encode`]. Returns `None` if the bytes are damaged.
 pub(super) fn decode<T: DeserializeOwned>(key: &[u8], value: &[u8]) -> Option<T> {
     postcard::from_bytes(verify(key, value)?).ok()
 }

@@ -1,13 +1,13 @@
 //! Reads selected transactions of a block with their receipts, and decodes no others.
 
 use super::{
-    blocks::{Blocks, Place},
+    blocks::{Blocks, Place, unless_pruned},
     items::{Items, ReceiptItem, TransactionItem, parse_log},
     keys,
     record::{self, Part},
     slices::{Outline, SlicedBlock, Tag, malformed, tag_of_key},
 };
-use crate::{LogQuery, StorageError};
+use crate::{LogQuery, StorageError, TransactionLocation};
 use alloy_consensus::{Header, Sealed, Transaction as _};
 use alloy_primitives::{Address, B256, Bytes};
 use blockraft_primitives::{
@@ -20,7 +20,7 @@ use std::{cell::Cell, ops::Range, sync::atomic::Ordering};
 pub struct BlockExcerpt {
     /// The block's header.
     pub header: Sealed<Header>,
-    /// The number of all transactions of the block.
+    /// The total number of transactions in the block.
     pub transaction_count: usize,
     /// The selected transactions, in block order.
     pub transactions: Vec<IncludedTransaction>,
@@ -35,16 +35,16 @@ pub struct IncludedTransaction {
     pub first_log_index: usize,
     /// The gas that this transaction used.
     pub gas_used: u64,
-    /// The transaction.
+    /// The signed transaction with its sender.
     pub transaction: Transaction,
     /// The receipt, with all of its logs.
     pub receipt: Receipt,
 }
 
-/// The transactions that an excerpt holds.
+/// Selects the transactions of a block that a [`BlockExcerpt`] contains.
 #[derive(Clone, Copy, Debug)]
 pub enum Selector<'a> {
-    /// No transaction.
+    /// No transactions: only the header and the transaction count are read.
     Nothing,
     /// The transactions at a range of indices.
     Indices(&'a Range<usize>),
@@ -98,14 +98,14 @@ impl IncludedTransaction {
 }
 
 impl BlockExcerpt {
-    /// Selects from a decoded block.
+    /// Builds the excerpt of a block that is already decoded.
     pub(crate) fn of(block: &SealedBlock, selector: Selector<'_>) -> Self {
         let mut transactions = Vec::new();
         let mut log_count = 0;
         for (index, Receipt { logs, .. }) in block.receipts.iter().enumerate() {
             let is_selected = match selector {
                 Selector::Nothing => break,
-                Selector::Indices(wanted) => wanted.contains(&index),
+                Selector::Indices(indices) => indices.contains(&index),
                 Selector::Nonce(sender, nonce) => {
                     let tx = &block.transactions[index];
                     tx.signer() == sender && (transactions.is_empty() || tx.nonce() == nonce)
@@ -129,31 +129,46 @@ impl BlockExcerpt {
 }
 
 impl Blocks {
+    /// Returns the location of the stored transaction with this hash.
+    pub(crate) fn transaction(
+        &self,
+        hash: &B256,
+    ) -> Result<Option<TransactionLocation>, StorageError> {
+        let verify_candidate = |number| {
+            let excerpt = unless_pruned(self.excerpt(number, Selector::Hash(hash)))?;
+            let index = excerpt.and_then(|excerpt| Some(excerpt.transactions.first()?.index));
+            Ok::<_, StorageError>(index.map(|index| TransactionLocation { block: number, index }))
+        };
+        self.index.lookup(keys::transaction(hash), verify_candidate)
+    }
+
     /// See [`crate::Store::excerpt`].
     pub(crate) fn excerpt(
         &self,
         number: u64,
         selector: Selector<'_>,
     ) -> Result<Option<BlockExcerpt>, StorageError> {
-        let unwinds = self.unwinds.load(Ordering::Acquire);
-        self.read(number, |tx, place| {
-            let value = |part| self.value(tx, &self.segments, place, number, part);
+        let unwind_count = self.unwinds.load(Ordering::Acquire);
+        self.read(number, |tx, location| {
+            let value = |part| self.value(tx, &self.segments, location, number, part);
             let header = record::decode_header(number, &value(Part::Header)?)?;
-            if let Place::Segment(id, _) = place
+            if let Place::Segment(id, _) = location
                 && let Some(stored) = self.segments.outline(id, number)?
             {
-                select(header, &stored.outline, selector, &|at| {
-                    self.segments.slice(id, &stored, at)
+                select(header, &stored.outline, selector, &|slice_index| {
+                    self.segments.slice(id, &stored, slice_index)
                 })
             } else {
-                let block = self.sliced.get_or_load((unwinds, number), || {
+                let block = self.sliced.get_or_load((unwind_count, number), || {
                     let body = value(Part::Body)?;
                     let receipts = value(Part::Receipts)?;
                     // The outline adds up to a tenth.
                     let bytes = (body.len() + receipts.len()) * 11 / 10 + size_of::<SlicedBlock>();
                     SlicedBlock::new(number, &body, &receipts).map(|block| (block, bytes))
                 })?;
-                select(header, &block.outline, selector, &|at| Ok(block.slices[at].clone()))
+                select(header, &block.outline, selector, &|slice_index| {
+                    Ok(block.slices[slice_index].clone())
+                })
             }
         })
     }
@@ -167,36 +182,38 @@ fn select(
     read_slice: &dyn Fn(usize) -> Result<Bytes, StorageError>,
 ) -> Result<BlockExcerpt, StorageError> {
     let mut selected = Vec::new();
-    let mut scan = |at: usize, is_selected: &Predicate<'_>| {
-        let found = scan_slice(outline, at, &read_slice(at)?, is_selected);
+    let mut scan = |slice_index: usize, is_selected: &Predicate<'_>| {
+        let found = scan_slice(outline, slice_index, &read_slice(slice_index)?, is_selected);
         selected.extend(found.ok_or_else(|| malformed(header.number))?);
         Ok::<_, StorageError>(())
     };
-    let mut scan_indices = |wanted: &Range<usize>| {
+    let mut scan_indices = |indices: &Range<usize>| {
         outline
-            .slices_of(wanted)
-            .try_for_each(|at| scan(at, &|index, _, _| wanted.contains(&index)))
+            .slices_of(indices)
+            .try_for_each(|slice_index| scan(slice_index, &|index, _, _| indices.contains(&index)))
     };
-    let mut all = 0..outline.slices.len();
+    let mut slice_indices = 0..outline.slices.len();
     match selector {
         Selector::Nothing => {}
-        Selector::Indices(wanted) => scan_indices(wanted)?,
+        Selector::Indices(indices) => scan_indices(indices)?,
         Selector::Hash(hash) => {
             outline.candidates(hash).try_for_each(|index| scan_indices(&(index..index + 1)))?;
-            selected.retain(|it| it.transaction.tx_hash() == hash);
+            selected.retain(|included| included.transaction.tx_hash() == hash);
         }
         Selector::Nonce(sender, nonce) => {
             let is_first = Cell::new(true);
             let is_wanted = |tx: TransactionItem<'_>| {
                 tx.sender == sender && (is_first.take() || tx.nonce() == Some(nonce))
             };
-            all.try_for_each(|at| {
-                scan(at, &|_, tx, _| TransactionItem::parse(tx).is_some_and(is_wanted))
+            slice_indices.try_for_each(|slice_index| {
+                scan(slice_index, &|_, tx, _| TransactionItem::parse(tx).is_some_and(is_wanted))
             })?;
         }
         Selector::Logs(matcher) => {
-            for at in all.filter(|at| outline.slices[*at].may_match(&matcher.tags)) {
-                scan(at, &|_, _, logs| {
+            for slice_index in slice_indices
+                .filter(|slice_index| outline.slices[*slice_index].may_match(&matcher.tags))
+            {
+                scan(slice_index, &|_, _, logs| {
                     logs.filter_map(parse_log)
                         .any(|(address, topics)| matcher.matches(address, topics))
                 })?;
@@ -216,11 +233,11 @@ type Predicate<'a> = dyn Fn(usize, &[u8], Items<'_>) -> bool + 'a;
 /// Decodes the selected transactions of one slice; `None` if it is malformed.
 fn scan_slice(
     outline: &Outline,
-    at: usize,
+    slice_index: usize,
     slice: &[u8],
     is_selected: &Predicate<'_>,
 ) -> Option<Vec<IncludedTransaction>> {
-    let info = &outline.slices[at];
+    let info = &outline.slices[slice_index];
     let (transactions, receipts) = slice.split_at_checked(info.receipts_offset)?;
     let mut first_log_index = info.first_log_index;
     let mut gas_before = info.gas_before;

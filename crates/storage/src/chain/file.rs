@@ -18,7 +18,7 @@ const BUFFER_BYTES: usize = 256 * 1024;
 const SYNC_BYTES: u64 = 16 << 20;
 const LENGTH_BYTES: u64 = 4;
 
-/// A file that is being written.
+/// Writes a segment file or an index run.
 #[derive(Debug)]
 pub(super) struct FileWriter {
     path: PathBuf,
@@ -46,9 +46,9 @@ impl FileWriter {
 
     pub(super) fn write(&mut self, bytes: &[u8]) -> Result<(), StorageError> {
         self.file.write_all(bytes).map_err(|error| StorageError::io(&self.path, error))?;
-        let before = self.len;
+        let previous_len = self.len;
         self.len += bytes.len() as u64;
-        if before / SYNC_BYTES == self.len / SYNC_BYTES { Ok(()) } else { self.sync() }
+        if previous_len / SYNC_BYTES == self.len / SYNC_BYTES { Ok(()) } else { self.sync() }
     }
 
     /// Writes the trailer and makes the file durable. Returns its size.
@@ -71,7 +71,7 @@ impl FileWriter {
     }
 }
 
-/// A finished file.
+/// Reads a finished segment file or index run.
 #[derive(Debug)]
 pub(super) struct FileReader {
     path: PathBuf,
@@ -88,26 +88,30 @@ impl FileReader {
         let file = File::open(&path).map_err(|error| StorageError::io(&path, error))?;
         let len = file.metadata().map_err(|error| StorageError::io(&path, error))?.len();
         let reader = Self { path, file, len };
-        let damaged = || reader.corrupt("its end is damaged");
-        let end = len.checked_sub(LENGTH_BYTES).ok_or_else(damaged)?;
+        let damaged_trailer = || reader.corrupt("its end is damaged");
+        let end = len.checked_sub(LENGTH_BYTES).ok_or_else(damaged_trailer)?;
         let length = reader.read(end, LENGTH_BYTES as usize)?;
         let length = length.iter().fold(0, |length, byte| length << 8 | u64::from(*byte));
-        let start = end.checked_sub(length).ok_or_else(damaged)?;
+        let start = end.checked_sub(length).ok_or_else(damaged_trailer)?;
         let trailer = reader.read(start, length as usize)?;
         let trailer = formats.iter().find_map(|format| checksum::decode(format, &trailer));
-        let trailer = trailer.ok_or_else(damaged)?;
+        let trailer = trailer.ok_or_else(damaged_trailer)?;
         Ok((reader, trailer))
     }
 
     /// Fails unless the file has the size that the catalog records.
-    pub(super) fn check_size(&self, listed: u64) -> Result<(), StorageError> {
-        if self.len == listed {
+    pub(super) fn check_size(&self, expected_bytes: u64) -> Result<(), StorageError> {
+        if self.len == expected_bytes {
             return Ok(());
         }
-        Err(self.corrupt(format!("it has {} bytes, and the listed file had {listed}", self.len)))
+        Err(self.corrupt(format!(
+            "it has {} bytes, and the listed file had {expected_bytes}",
+            self.len
+        )))
     }
 
-    /// Reads a piece whose checksum has its offset as key, and returns it without the checksum.
+    /// Reads a piece of the file, verifies its checksum, and returns it without the checksum. The
+    /// checksum also covers the offset.
     pub(super) fn read_checked(&self, offset: u64, len: usize) -> Result<Vec<u8>, StorageError> {
         let mut bytes = self.read(offset, len)?;
         if checksum::verify(&offset.to_be_bytes(), &bytes).is_none() {

@@ -1,4 +1,5 @@
-//! The index of hashes, logs and accounts: which blocks have a key.
+//! The block index, which maps hashes, log addresses, topics and accounts to the blocks that
+//! contain them.
 //!
 //! Sealed blocks are indexed in runs, which cover disjoint block ranges. The postings of the blocks
 //! in the table are held in memory and rebuilt from their rows at startup. The index therefore
@@ -29,26 +30,27 @@ const REMOVED_AT_ONCE: usize = 4096;
 /// for cancellation.
 const SEARCH_STEPS_MAX: usize = 1 << 16;
 
-/// A listed run and its file.
+/// An index run: a sorted file of postings for a block range, together with its catalog entry.
 #[derive(Clone, Debug)]
 pub(super) struct IndexRun {
     pub(super) listed: Listed,
     file: Arc<RunFile>,
 }
 
+/// The open file of an index run, and what is known about its damage.
 #[derive(Debug)]
 struct RunFile {
     run: Option<Run>,
-    /// The blocks that were unreadable when the run was made, in ascending order.
+    /// The blocks that were unreadable when the run was written, in ascending order.
     unindexed: Vec<u64>,
     /// The first read error. A damaged run is dropped and rebuilt from its segments.
     damage: OnceLock<String>,
 }
 
 impl IndexRun {
-    pub(super) fn open(listed: Listed, path: PathBuf) -> Self {
+    pub(super) fn open(catalog_entry: Listed, path: PathBuf) -> Self {
         let opened = Run::open(path).and_then(|run| {
-            run.check_listing(&listed)?;
+            run.check_listing(&catalog_entry)?;
             Ok((run.find_all(UNINDEXED)?, run))
         });
         let file = match opened {
@@ -57,14 +59,14 @@ impl IndexRun {
                 RunFile { run: None, unindexed: Vec::new(), damage: error.to_string().into() }
             }
         };
-        Self { listed, file: Arc::new(file) }
+        Self { listed: catalog_entry, file: Arc::new(file) }
     }
 
     pub(super) fn damage(&self) -> Option<&String> {
         self.file.damage.get()
     }
 
-    /// The listed blocks whose keys the run lacks.
+    /// Returns the blocks in the run's range whose keys the run lacks.
     pub(super) fn unindexed(&self) -> impl Iterator<Item = u64> + '_ {
         self.file.unindexed.iter().copied().filter(|number| self.listed.blocks.contains(number))
     }
@@ -102,9 +104,10 @@ enum Source {
     Memory,
 }
 
+/// Disjoint block ranges in ascending order, each with the location of its postings.
 type Spans = Arc<[(Range<u64>, Source)]>;
 
-/// The index of one chain.
+/// Maps index keys to the blocks of one chain that contain them.
 #[derive(Debug)]
 pub(super) struct Index {
     state: RwLock<State>,
@@ -112,6 +115,7 @@ pub(super) struct Index {
     pub(super) pages: Cache<(u64, u64), Vec<Posting>>,
 }
 
+/// The part of the block index that changes when blocks are appended or sealed.
 #[derive(Debug, Default)]
 struct State {
     /// The indexed block ranges, in ascending order.
@@ -130,7 +134,7 @@ impl Index {
         self.state.read().memory.len() * size_of::<Posting>() * 3 / 2
     }
 
-    /// Makes a new list of runs visible.
+    /// Replaces the list of index runs that searches use.
     pub(super) fn publish(&self, extent: Extent, runs: Vec<IndexRun>) {
         let mut spans = Vec::new();
         let mut next = extent.first;
@@ -189,10 +193,10 @@ impl Index {
         key: Key,
         mut check: impl FnMut(u64) -> Result<Option<T>, StorageError>,
     ) -> Result<Option<T>, StorageError> {
-        let (spans, memory) = self.view(key, &(0..u64::MAX), Order::Descending);
+        let (spans, unsealed_hits) = self.view(key, &(0..u64::MAX), Order::Descending);
         let mut failure = None;
         for (blocks, source) in spans.iter().rev() {
-            let found = self.find_in(source, key, blocks, Order::Descending, &memory);
+            let found = self.find_in(source, key, blocks, Order::Descending, &unsealed_hits);
             for number in found.map_err(|error| failure = Some(error)).unwrap_or_default() {
                 match check(number) {
                     Ok(None) => {}
@@ -230,19 +234,19 @@ impl Index {
         blocks
     }
 
-    /// Returns the first blocks of a range that may have a key, in `order`. Empty only if there is
-    /// none.
+    /// Returns the first blocks of a range, in `order`, that may contain a key. The result is empty
+    /// only if no such block exists.
     pub(super) fn find(
         &self,
         key: Key,
         blocks: &Range<u64>,
         order: Order,
     ) -> Result<Vec<u64>, StorageError> {
-        let (spans, memory) = self.view(key, blocks, order);
+        let (spans, unsealed_hits) = self.view(key, blocks, order);
         for (span, source) in order.take(spans.iter(), usize::MAX) {
             let part = span.start.max(blocks.start)..span.end.min(blocks.end);
             if !part.is_empty() {
-                let found = self.find_in(source, key, &part, order, &memory)?;
+                let found = self.find_in(source, key, &part, order, &unsealed_hits)?;
                 if !found.is_empty() {
                     return Ok(found);
                 }
@@ -267,7 +271,7 @@ impl Index {
         key: Key,
         blocks: &Range<u64>,
         order: Order,
-        memory: &[u64],
+        unsealed_hits: &[u64],
     ) -> Result<Vec<u64>, StorageError> {
         match source {
             Source::Run(file) => file.read(|run| {
@@ -280,13 +284,13 @@ impl Index {
                 })
             }),
             Source::Missing => Err(StorageError::IndexIncomplete),
-            Source::Memory => Ok(memory.to_vec()),
+            Source::Memory => Ok(unsealed_hits.to_vec()),
         }
     }
 }
 
-/// An intersection of posting lists: it finds the blocks that have one key of each of several
-/// lists. It is a leapfrog join, so its cost is proportional to the shortest list.
+/// An intersection of posting lists, which finds the blocks that contain at least one key of every
+/// constraint. It is a leapfrog join, so its cost is proportional to the shortest list.
 #[derive(Debug)]
 pub(super) struct Search {
     constraints: Vec<Vec<KeyCursor>>,
@@ -295,6 +299,7 @@ pub(super) struct Search {
     order: Order,
 }
 
+/// A cursor over the blocks that contain one index key.
 #[derive(Debug)]
 struct KeyCursor {
     key: Key,
@@ -310,25 +315,26 @@ impl Search {
     }
 
     pub(super) fn next(&mut self, index: &Index) -> Result<Option<u64>, StorageError> {
-        let mut agreeing = 0;
-        for at in (0..self.constraints.len()).cycle().take(SEARCH_STEPS_MAX) {
-            if self.blocks.is_empty() || agreeing == self.constraints.len() {
+        let mut matching_count = 0;
+        for constraint_index in (0..self.constraints.len()).cycle().take(SEARCH_STEPS_MAX) {
+            if self.blocks.is_empty() || matching_count == self.constraints.len() {
                 break;
             }
             // The part of the range from this list's next block on.
-            let mut rest = 0..0;
-            for cursor in &mut self.constraints[at] {
-                let from_here = match (cursor.peek(index, &self.blocks, self.order)?, self.order) {
-                    (None, _) => continue,
-                    (Some(block), Order::Ascending) => block..self.blocks.end,
-                    (Some(block), Order::Descending) => self.blocks.start..block + 1,
-                };
-                if from_here.end - from_here.start > rest.end - rest.start {
-                    rest = from_here;
+            let mut remaining = 0..0;
+            for cursor in &mut self.constraints[constraint_index] {
+                let candidate_range =
+                    match (cursor.peek(index, &self.blocks, self.order)?, self.order) {
+                        (None, _) => continue,
+                        (Some(block), Order::Ascending) => block..self.blocks.end,
+                        (Some(block), Order::Descending) => self.blocks.start..block + 1,
+                    };
+                if candidate_range.end - candidate_range.start > remaining.end - remaining.start {
+                    remaining = candidate_range;
                 }
             }
-            agreeing = if rest == self.blocks { agreeing + 1 } else { 1 };
-            self.blocks = rest;
+            matching_count = if remaining == self.blocks { matching_count + 1 } else { 1 };
+            self.blocks = remaining;
         }
         Ok(match self.order {
             Order::Ascending => self.blocks.next(),
@@ -345,14 +351,14 @@ impl KeyCursor {
         blocks: &Range<u64>,
         order: Order,
     ) -> Result<Option<u64>, StorageError> {
-        let Some(ahead) = &mut self.ahead else { return Ok(None) };
-        while ahead.front().is_some_and(|block| !blocks.contains(block)) {
-            ahead.pop_front();
+        let Some(next_blocks) = &mut self.ahead else { return Ok(None) };
+        while next_blocks.front().is_some_and(|block| !blocks.contains(block)) {
+            next_blocks.pop_front();
         }
-        if ahead.is_empty() {
-            *ahead = index.find(self.key, blocks, order)?.into();
+        if next_blocks.is_empty() {
+            *next_blocks = index.find(self.key, blocks, order)?.into();
         }
-        let next = ahead.front().copied();
+        let next = next_blocks.front().copied();
         if next.is_none() {
             self.ahead = None;
         }

@@ -25,10 +25,10 @@ pub(super) fn payload(mut bytes: &[u8]) -> Option<&[u8]> {
     bytes.get(..length)
 }
 
-/// A stored transaction.
+/// A view of a stored transaction's RLP, whose fields are read on demand.
 pub(super) struct TransactionItem<'a> {
     pub(super) sender: Address,
-    /// The EIP-2718 encoding.
+    /// The transaction's EIP-2718 encoding.
     raw: &'a [u8],
 }
 
@@ -74,7 +74,7 @@ impl<'a> TransactionItem<'a> {
     }
 }
 
-/// A stored receipt.
+/// A view of a stored receipt's RLP, whose logs are read on demand.
 pub(super) struct ReceiptItem<'a> {
     pub(super) cumulative_gas_used: u64,
     pub(super) logs: Items<'a>,

@@ -8,16 +8,16 @@ use alloy_consensus::Transaction as _;
 use alloy_primitives::{Address, B256, TxKind};
 use blockraft_primitives::{SealedBlock, StateDiff};
 
-/// A fingerprint of something that a block holds.
+/// A 48-bit fingerprint of a hash, address or topic that occurs in a block.
 pub(crate) type Key = u64;
 
-/// Lists the blocks that were unreadable when they were indexed. Every search includes them, and no
-/// fingerprint has this value.
+/// The reserved key of the blocks that were unreadable when they were indexed. Every search
+/// includes them, and no fingerprint has this value.
 pub(super) const UNINDEXED: Key = 0;
 
 const KEY_BYTES: usize = 6;
 
-/// Kinds of keys; 0 to 3 are topics by position.
+/// The key kind of a log's address. Kinds 0 to 3 are log topics, by position.
 const LOG_ADDRESS: u8 = 4;
 const ANY_LOG: u8 = 5;
 const BLOCK: u8 = 6;
@@ -33,7 +33,7 @@ pub(super) fn transaction(hash: &B256) -> Key {
     fingerprint(TRANSACTION, hash.as_slice())
 }
 
-/// Returns the keys of a block, sorted. `touched` is the result of [`touched`].
+/// Returns the sorted index keys of a block. `touched` is the result of [`touched`].
 pub(super) fn of_block(block: &SealedBlock, touched: &[Key]) -> Vec<Key> {
     let mut keys = [&[block_hash(&block.hash())], touched, &of_logs_in(block)].concat();
     for tx in &block.transactions {
@@ -52,7 +52,7 @@ pub(super) fn of_block(block: &SealedBlock, touched: &[Key]) -> Vec<Key> {
     keys
 }
 
-/// Returns the keys of a block's logs, sorted.
+/// Returns the sorted index keys of a block's logs.
 pub(super) fn of_logs_in(block: &SealedBlock) -> Vec<Key> {
     let mut keys = Vec::new();
     for log in block.receipts.iter().flat_map(|receipt| &receipt.logs) {
@@ -63,12 +63,12 @@ pub(super) fn of_logs_in(block: &SealedBlock) -> Vec<Key> {
     keys
 }
 
-/// Returns the keys of one log.
+/// Returns the index keys of one event log.
 pub(super) fn of_log(
     address: Address,
     topics: impl Iterator<Item = B256>,
 ) -> impl Iterator<Item = Key> {
-    let topics = (0..).zip(topics).map(|(at, topic)| fingerprint(at, topic.as_slice()));
+    let topics = (0..).zip(topics).map(|(position, topic)| fingerprint(position, topic.as_slice()));
     topics.chain([fingerprint(ANY_LOG, &[]), fingerprint(LOG_ADDRESS, address.as_slice())])
 }
 
@@ -82,16 +82,19 @@ pub(super) fn touched(block: &SealedBlock, diff: &StateDiff) -> Vec<Key> {
     let mut parties: Vec<Address> = parties.flatten().collect();
     parties.sort_unstable();
     let changed = diff.accounts.iter().map(|account| account.address);
-    let others = changed.filter(|address| parties.binary_search(address).is_err());
-    others.map(|address| fingerprint(ACCOUNT, address.as_slice())).collect()
+    let other_accounts = changed.filter(|address| parties.binary_search(address).is_err());
+    other_accounts.map(|address| fingerprint(ACCOUNT, address.as_slice())).collect()
 }
 
-/// Returns the constraints of a search for logs: a block must have one key of each list.
+/// Returns the constraints of a search for logs: a block must contain at least one key of each
+/// list.
 pub(super) fn of_logs(query: &LogQuery) -> Vec<Vec<Key>> {
-    let addresses = query.addresses.iter().map(|a| fingerprint(LOG_ADDRESS, a.as_slice()));
+    let addresses =
+        query.addresses.iter().map(|address| fingerprint(LOG_ADDRESS, address.as_slice()));
     let mut constraints: Vec<Vec<Key>> = vec![addresses.collect()];
-    for (at, topics) in (0..).zip(&query.topics) {
-        constraints.push(topics.iter().map(|topic| fingerprint(at, topic.as_slice())).collect());
+    for (position, topics) in (0..).zip(&query.topics) {
+        constraints
+            .push(topics.iter().map(|topic| fingerprint(position, topic.as_slice())).collect());
     }
     constraints.retain(|keys| !keys.is_empty());
     if constraints.is_empty() {

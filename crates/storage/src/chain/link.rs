@@ -9,8 +9,8 @@ use std::{
 };
 
 impl Blocks {
-    /// Links the listed segments and runs into the chain folder `to`, and returns the view of the
-    /// environment that lists them.
+    /// Hard-links the catalog's segment files and index runs into the chain folder `to`, and
+    /// returns the read transaction whose catalog lists them.
     ///
     /// Unlisted files are left out: both generations may write a file of that name later.
     pub(crate) fn link_files(&self, to: &Path) -> Result<ReadTx<'_>, StorageError> {
@@ -20,7 +20,7 @@ impl Blocks {
         fs::create_dir_all(&folder).map_err(|error| StorageError::io(&folder, error))?;
         let segments = catalog::segments(&tx, 0)?.into_iter().map(|s| self.segments.path(s.id));
         let runs = catalog::runs(&tx)?.into_iter().flatten().map(|run| self.run_path(run.id));
-        // A missing file is healed later, as it would have been in this generation.
+        // A missing file is repaired later, as it would have been in this generation.
         for file in segments.chain(runs).filter(|file| file.exists()) {
             let link = folder.join(file.file_name().unwrap_or_default());
             link_or_copy(&file, &link).map_err(|error| StorageError::io(&link, error))?;

@@ -10,6 +10,7 @@ use super::{
     catalog::{self, Extent, Listed},
     index::IndexRun,
     keys::{Key, UNINDEXED},
+    maintenance_state::{MaintenanceState, remove},
     merge::{self, Merge},
     record::{self, BlockRecord, Values},
     run::{Posting, RunWriter},
@@ -26,7 +27,7 @@ use blockraft_primitives::limits::{
 };
 use std::{collections::BTreeSet, ops::Range, path::Path};
 
-/// Which blocks background work moves into segments.
+/// Determines which blocks are moved from the MDBX table into immutable segment files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sealing {
     /// Only blocks that fill a whole segment.
@@ -35,40 +36,10 @@ pub enum Sealing {
     All,
 }
 
-/// The state of the background work.
-#[derive(Debug)]
-pub(super) struct MaintenanceState {
-    next_file: u64,
-    merge: Option<Merge>,
-    /// Whether unlisted files, other than the current merge's output, have been deleted.
-    is_swept: bool,
-    /// Whether the files have been handed over to a retired generation, so that their paths are
-    /// void.
-    is_frozen: bool,
-}
-
-impl MaintenanceState {
-    pub(super) fn new(next_file: u64) -> Self {
-        Self { next_file, merge: None, is_swept: false, is_frozen: false }
-    }
-
-    /// Abandons the merge in progress, because its input runs are about to change.
-    pub(super) fn abandon_merge(&mut self) {
-        if let Some(merge) = self.merge.take() {
-            remove(&merge.path);
-        }
-    }
-
-    fn file_id(&mut self) -> u64 {
-        self.next_file += 1;
-        self.next_file - 1
-    }
-}
-
 impl Blocks {
-    /// Does one step of background work; blocks below `keep_from` may be deleted. Returns whether
-    /// there was any to do.
-    pub(crate) fn maintain(&self, sealing: Sealing, keep_from: u64) -> Result<bool, StorageError> {
+    /// Performs one step of block maintenance, which may delete blocks below `retain_from`. Returns
+    /// whether there was work to do.
+    pub(crate) fn maintain(&self, policy: Sealing, retain_from: u64) -> Result<bool, StorageError> {
         if self.maintenance.lock().is_frozen {
             return Ok(false);
         }
@@ -76,10 +47,10 @@ impl Blocks {
             if !state.is_swept {
                 self.sweep(state)?;
             }
-            Ok(self.prune(state, keep_from)?
+            Ok(self.prune(state, retain_from)?
                 || self.drop_damaged_runs(state)?
                 || self.reindex(state)?
-                || self.seal(state, sealing)?
+                || self.seal(state, policy)?
                 || self.merge(state)?)
         })
     }
@@ -92,9 +63,9 @@ impl Blocks {
         let end = self.range()?.end;
         let skips_blocks = end == self.genesis()? + 1 && first.number() > end;
         let parent = end.checked_sub(1).map(|parent| self.hash(parent)).transpose()?.flatten();
-        let follows =
+        let follows_head =
             parent.is_none_or(|hash| first.number() == end && hash == first.parent_hash());
-        if !skips_blocks && !follows {
+        if !skips_blocks && !follows_head {
             let problem = format!("it does not follow the {end} blocks that are stored");
             return Err(StorageError::corrupt(format!("block {}", first.number()), problem));
         }
@@ -163,14 +134,14 @@ impl Blocks {
         })
     }
 
-    /// Commits a change of the files: lists `runs`, changes the extent, and deletes the segments
-    /// `gone` and the runs that are not listed any more.
+    /// Commits a change of the catalog that lists `runs` and updates the extent. Then deletes the
+    /// files of `obsolete_segments` and of the runs that are no longer listed.
     pub(super) fn commit(
         &self,
         state: &MaintenanceState,
         tx: WriteTx<'_>,
         mut runs: Vec<IndexRun>,
-        gone: &[Listed],
+        obsolete_segments: &[Listed],
         change: impl FnOnce(&mut Extent),
     ) -> Result<(), StorageError> {
         let extent = Extent::update(&tx, |extent| {
@@ -194,14 +165,14 @@ impl Blocks {
             point: "blocks-files-listed"
         }));
         replaced.iter().for_each(|run| remove(&self.run_path(run.listed.id)));
-        for segment in gone {
+        for segment in obsolete_segments {
             remove(&self.segments.path(segment.id));
             self.segments.close_files();
         }
         Ok(())
     }
 
-    /// Writes a segment of consecutive records, of which there is at least one.
+    /// Writes consecutive block records to a new segment file. `records` must not be empty.
     pub(super) fn write_segment(
         &self,
         state: &mut MaintenanceState,
@@ -232,12 +203,12 @@ impl Blocks {
     }
 
     /// Seals the oldest blocks of the table, if that is due.
-    fn seal(&self, state: &mut MaintenanceState, sealing: Sealing) -> Result<bool, StorageError> {
+    fn seal(&self, state: &mut MaintenanceState, policy: Sealing) -> Result<bool, StorageError> {
         let (Extent { sealed, end, .. }, table_bytes) = {
             let tx = self.env.read()?;
             (Extent::read(&tx)?, tx.table_size(BLOCKS)?.bytes)
         };
-        let is_due = sealing == Sealing::All
+        let is_due = policy == Sealing::All
             || table_bytes >= SEGMENT_BYTES
             || end >= sealed + SEGMENT_BLOCK_COUNT_MAX;
         if sealed >= end || !is_due {
@@ -255,14 +226,15 @@ impl Blocks {
     /// Moves the first blocks of a range into a segment, and their postings into a run. Returns the
     /// next block.
     ///
-    /// Both files are read back before they are listed. Damaged values move as they are, with their
-    /// wrong checksums.
+    /// Both files are read back before they are listed. Damaged values are copied unchanged, with
+    /// their wrong checksums.
     fn seal_range(
         &self,
         state: &mut MaintenanceState,
-        Range { start, end: limit }: Range<u64>,
+        blocks: Range<u64>,
         read: impl Fn(u64) -> Result<(Vec<Key>, Values), StorageError>,
     ) -> Result<u64, StorageError> {
+        let Range { start, end: limit } = blocks;
         let id = state.file_id();
         let mut writer = SegmentWriter::create(self.segments.path(id))?;
         let mut end = start;
@@ -290,7 +262,8 @@ impl Blocks {
         catalog::list_segment(&tx, &segment)?;
         catalog::delete_rows(&tx, BLOCKS, start..end)?;
         self.commit(state, tx, runs, &[], |extent| {
-            (extent.sealed, extent.table) = (end, extent.table.max(end));
+            extent.sealed = end;
+            extent.table = extent.table.max(end);
         })?;
         self.index.remove(&postings);
         tracing::debug!(
@@ -302,22 +275,22 @@ impl Blocks {
         Ok(end)
     }
 
-    /// Deletes the first segment if all its blocks are below `keep_from`.
-    fn prune(&self, state: &mut MaintenanceState, keep_from: u64) -> Result<bool, StorageError> {
+    /// Deletes the first segment if all its blocks are below `retain_from`.
+    fn prune(&self, state: &mut MaintenanceState, retain_from: u64) -> Result<bool, StorageError> {
         let extent = Extent::read(&self.env.read()?)?;
-        if extent.first >= extent.sealed.min(keep_from) {
+        if extent.first >= extent.sealed.min(retain_from) {
             return Ok(false);
         }
-        let segment = self.segment_around(extent.first)?;
-        let end = segment.0.end;
-        if end > keep_from {
+        let (blocks, segment) = self.segment_around(extent.first)?;
+        let end = blocks.end;
+        if end > retain_from {
             return Ok(false);
         }
         let tx = self.env.write()?;
         catalog::delete_rows(&tx, SEGMENTS, 0..end)?;
         catalog::delete_rows(&tx, ACCESS_LISTS, 0..end)?;
         let runs = self.index.runs();
-        self.commit(state, tx, runs, segment.1.as_slice(), |extent| extent.first = end)?;
+        self.commit(state, tx, runs, segment.as_slice(), |extent| extent.first = end)?;
         Ok(true)
     }
 
@@ -356,7 +329,7 @@ impl Blocks {
         Ok(true)
     }
 
-    /// Makes a run for the newest segment that has none.
+    /// Builds an index run for the newest segment that has none.
     fn reindex(&self, state: &mut MaintenanceState) -> Result<bool, StorageError> {
         let Some(missing) = self.index.missing() else { return Ok(false) };
         let blocks = self.segment_around(missing.end - 1)?.0.start.max(missing.start)..missing.end;
@@ -377,9 +350,9 @@ impl Blocks {
     fn merge(&self, state: &mut MaintenanceState) -> Result<bool, StorageError> {
         let mut runs = self.index.runs();
         let Some(merge) = &mut state.merge else {
-            let listed: Vec<&Listed> = runs.iter().map(|run| &run.listed).collect();
-            let Some(group) = merge::choose(&listed) else { return Ok(false) };
-            self.require_room(listed[group.clone()].iter().map(|run| run.bytes).sum())?;
+            let catalog_entries: Vec<&Listed> = runs.iter().map(|run| &run.listed).collect();
+            let Some(group) = merge::choose(&catalog_entries) else { return Ok(false) };
+            self.require_room(catalog_entries[group.clone()].iter().map(|run| run.bytes).sum())?;
             let id = state.file_id();
             state.merge = Some(Merge::begin(id, self.run_path(id), &runs[group])?);
             return Ok(true);
@@ -414,8 +387,8 @@ impl Blocks {
         Ok(IndexRun::open(Listed { id, blocks, bytes, postings }, self.run_path(id)))
     }
 
-    /// Deletes unlisted files. All segments are kept while the list has a gap, because a row may be
-    /// damaged.
+    /// Deletes the files that the catalog does not list. Nothing is deleted while the list of
+    /// segments has a gap, because a row may be damaged.
     fn sweep(&self, state: &mut MaintenanceState) -> Result<(), StorageError> {
         state.abandon_merge();
         let (extent, segments, runs) = {
@@ -426,7 +399,7 @@ impl Blocks {
         if blocks == extent.sealed - extent.first {
             let runs = runs.iter().flatten().map(|run| self.run_path(run.id));
             let segments = segments.iter().map(|segment| self.segments.path(segment.id));
-            let listed: BTreeSet<_> = runs.chain(segments).collect();
+            let listed_paths: BTreeSet<_> = runs.chain(segments).collect();
             // A segment with an id that was never issued may belong to a newer copy of the
             // environment. If a crash has left it instead, the next file with that id overwrites
             // it.
@@ -435,7 +408,7 @@ impl Blocks {
                 path.extension() == first_unissued.extension() && *path >= *first_unissued
             };
             for entry in datadir::Layout::Segments.entries(self.segments.folder())? {
-                if !listed.contains(&entry.path) && !is_spared(&entry.path) {
+                if !listed_paths.contains(&entry.path) && !is_spared(&entry.path) {
                     remove(&entry.path);
                 }
             }
@@ -471,19 +444,9 @@ pub(super) fn put_access_lists(
 }
 
 fn postings_of(records: &[BlockRecord]) -> Vec<Posting> {
-    let of_record = |record: &BlockRecord| {
+    let postings_for = |record: &BlockRecord| {
         let number = record.number();
         record::derive_keys(number, &record.values).into_iter().map(move |key| (key, number))
     };
-    records.iter().flat_map(of_record).collect()
-}
-
-/// Deletes a file that is not listed. If that fails, the sweep after the next start tries again.
-fn remove(path: &Path) {
-    if let Err(error) = datadir::remove_file(path) {
-        tracing::warn!(
-            %error,
-            "failed to delete an obsolete block storage file; will retry after the next start"
-        );
-    }
+    records.iter().flat_map(postings_for).collect()
 }

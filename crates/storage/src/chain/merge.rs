@@ -1,4 +1,4 @@
-//! Merging of runs, which keeps their number logarithmic in the number of postings.
+//! Merging of index runs, which keeps their number logarithmic in the number of postings.
 
 use super::{
     catalog::Listed,
@@ -10,11 +10,12 @@ use std::{ops::Range, path::PathBuf};
 
 /// The range for the number of runs that one merge combines.
 const WIDTHS: Range<usize> = 4..7;
-/// Smaller runs count as this many postings.
+/// The minimum number of postings that a run counts for when runs are chosen for a merge.
 const POSTINGS_MIN: u64 = 1 << 16;
-/// The maximum size of a merged run, about 7 GB. It bounds the free space that a merge needs.
+/// The maximum number of postings in a merged run, which then takes about 7 GB. It bounds the free
+/// space that a merge needs.
 const POSTINGS_MAX: u64 = 1 << 30;
-/// Postings that one step of a merge handles.
+/// The number of postings that one step of a merge processes.
 const STEP_POSTINGS: usize = 1 << 19;
 
 /// Chooses adjacent runs to merge: the smallest group in which no run holds more than half of the
@@ -25,16 +26,16 @@ pub(super) fn choose(runs: &[&Listed]) -> Option<Range<usize>> {
         let sizes = || runs.iter().map(|run| run.postings.max(POSTINGS_MIN));
         let total = sizes().sum::<u64>();
         let largest = sizes().max()?;
-        let is_whole = runs.windows(2).all(|pair| pair[0].blocks.end == pair[1].blocks.start);
-        (is_whole && 2 * largest <= total && total <= POSTINGS_MAX).then_some(total)
+        let is_contiguous = runs.windows(2).all(|pair| pair[0].blocks.end == pair[1].blocks.start);
+        (is_contiguous && 2 * largest <= total && total <= POSTINGS_MAX).then_some(total)
     };
-    let groups = (0..runs.len()).flat_map(|at| WIDTHS.map(move |width| at..at + width));
+    let groups = (0..runs.len()).flat_map(|index| WIDTHS.map(move |width| index..index + width));
     let sized = groups.filter_map(|group| Some((size(&group)?, group)));
     sized.min_by_key(|(size, _)| *size).map(|(_, group)| group)
 }
 
-/// A merge in progress. It runs incrementally, so that sealing and shutdown need not wait for it to
-/// finish.
+/// A merge of index runs that is in progress. It runs incrementally, so that sealing and shutdown
+/// need not wait for it to finish.
 #[derive(Debug)]
 pub(super) struct Merge {
     pub(super) id: u64,
@@ -43,6 +44,7 @@ pub(super) struct Merge {
     writer: RunWriter,
 }
 
+/// The read position in one input run of a merge.
 #[derive(Debug)]
 struct Input {
     run: IndexRun,
@@ -58,25 +60,25 @@ impl Merge {
         Ok(Self { id, path, inputs: runs.iter().map(input).collect(), writer })
     }
 
-    /// Merges some postings. Returns whether all are merged.
+    /// Merges the next batch of postings. Returns whether the merge is complete.
     pub(super) fn step(&mut self) -> Result<bool, StorageError> {
         for _ in 0..STEP_POSTINGS {
-            let mut least: Option<(Posting, usize)> = None;
-            for (at, input) in self.inputs.iter_mut().enumerate() {
+            let mut smallest: Option<(Posting, usize)> = None;
+            for (index, input) in self.inputs.iter_mut().enumerate() {
                 if let Some(next) = input.peek()?
-                    && least.is_none_or(|(least, _)| next < least)
+                    && smallest.is_none_or(|(smallest, _)| next < smallest)
                 {
-                    least = Some((next, at));
+                    smallest = Some((next, index));
                 }
             }
-            let Some((posting, at)) = least else { return Ok(true) };
-            self.inputs[at].rest.pop();
+            let Some((posting, index)) = smallest else { return Ok(true) };
+            self.inputs[index].rest.pop();
             self.writer.push(posting)?;
         }
         Ok(false)
     }
 
-    /// Completes the file.
+    /// Finishes the merged run's file and returns its catalog entry.
     pub(super) fn finish(self) -> Result<Listed, StorageError> {
         let blocks = |input: &Input| input.run.listed.blocks.clone();
         let blocks = blocks(&self.inputs[0]).start..blocks(&self.inputs[self.inputs.len() - 1]).end;

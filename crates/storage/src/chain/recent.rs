@@ -6,10 +6,11 @@ use alloy_primitives::{B256, map::B256Map};
 use blockraft_primitives::{SealedBlock, body_memory_bytes, limits::RECENT_BLOCK_BYTES_MAX};
 use std::{collections::BTreeMap, sync::Arc};
 
-/// The least memory that a block counts for, in bytes. At most 128 persisted blocks stay.
+/// The minimum memory that a cached block counts for, in bytes. It limits the cache to 128
+/// persisted blocks.
 const BLOCK_BYTES_MIN: usize = RECENT_BLOCK_BYTES_MAX / 128;
 
-/// The last blocks, in memory.
+/// The latest blocks in memory, indexed by number, block hash and transaction hash.
 #[derive(Debug, Default)]
 pub(crate) struct RecentBlocks {
     /// Each block with its estimated memory, in bytes.
@@ -39,7 +40,9 @@ impl RecentBlocks {
             total > RECENT_BLOCK_BYTES_MAX
         });
         let Some((&last_evicted, _)) = excess else { return };
-        while let Some(oldest) = self.blocks.first_entry().filter(|it| *it.key() <= last_evicted) {
+        while let Some(oldest) =
+            self.blocks.first_entry().filter(|entry| *entry.key() <= last_evicted)
+        {
             let (block, _) = oldest.remove();
             self.unindex(&block);
         }
@@ -83,7 +86,8 @@ mod tests {
     use alloy_consensus::{Header, Receipt, Sealable};
     use alloy_primitives::{Address, Bytes, Log};
 
-    /// Returns the oldest block that stays of blocks 1 to 200, each with a log of this length.
+    /// Inserts blocks 1 to 200, each with a log of `log_bytes`, and returns the oldest one that
+    /// remains after eviction.
     fn oldest_kept(log_bytes: usize, persisted: u64) -> Option<u64> {
         let log = Log::new_unchecked(Address::ZERO, Vec::new(), Bytes::from(vec![0; log_bytes]));
         let mut recent = RecentBlocks::default();

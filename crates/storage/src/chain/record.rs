@@ -1,6 +1,6 @@
-//! A block as it is stored: three values with a checksum each. They are the same bytes in the
-//! table, in a segment and between members, so one checksum protects them from their first write
-//! on.
+//! The stored form of a block: header, body and receipts, each with a checksum. The bytes are the
+//! same in the table, in a segment and on the wire, so one checksum protects them from their first
+//! write on.
 
 use super::{
     body::{Body, decode_body, encode_body},
@@ -13,10 +13,10 @@ use alloy_primitives::{B256, Bytes, keccak256};
 use alloy_rlp::{Decodable, Encodable, RlpDecodable, RlpEncodable};
 use blockraft_primitives::{SealedBlock, StateDiff, decode_receipts, encode_receipts};
 
-/// Version of [`BlockRecord::encode_all`].
+/// The format version that [`BlockRecord::encode_all`] writes.
 const RECORDS_VERSION: u8 = 1;
 
-/// A value of a stored block. See `tables::BLOCKS` for the bytes.
+/// One of the separately stored parts of a block. See `tables::BLOCKS` for their encodings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Part {
     Header,
@@ -29,7 +29,8 @@ pub(crate) enum Part {
 /// Header, body and receipts with their checksums, which have not been verified.
 pub(crate) type Values = [Bytes; 3];
 
-/// An intact block as members store and exchange it, with its access list where that is kept.
+/// A block with verified checksums, in the form in which members store and exchange it. It includes
+/// the block access list if that is still retained.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BlockRecord {
     pub(super) header: Sealed<Header>,
@@ -37,6 +38,7 @@ pub struct BlockRecord {
     pub(super) access_list: Option<Bytes>,
 }
 
+/// The RLP form of a [`BlockRecord`], as it is sent to members and written to backups.
 #[derive(RlpEncodable, RlpDecodable)]
 struct WireRecord {
     number: u64,
@@ -113,7 +115,7 @@ impl BlockRecord {
         Ok(decode(self.number(), &self.values)?.0)
     }
 
-    /// The size of the record, bytes.
+    /// Returns the size of the encoded block and its access list, in bytes.
     pub fn size_bytes(&self) -> usize {
         self.values.iter().chain(&self.access_list).map(|value| value.len()).sum()
     }
@@ -132,16 +134,16 @@ impl BlockRecord {
 
     /// Decodes the output of [`Self::encode_all`] and verifies the checksums.
     pub fn decode_all(bytes: &[u8]) -> Result<Vec<Self>, StorageError> {
-        let place = "a list of blocks";
+        let location = "a list of blocks";
         let (&version, rlp) =
-            bytes.split_first().ok_or_else(|| StorageError::corrupt(place, "it is empty"))?;
+            bytes.split_first().ok_or_else(|| StorageError::corrupt(location, "it is empty"))?;
         if version != RECORDS_VERSION {
             let got = version.into();
             let expected = RECORDS_VERSION.into();
-            return Err(StorageError::Version { place: place.to_owned(), got, expected });
+            return Err(StorageError::Version { place: location.to_owned(), got, expected });
         }
         let records: Vec<WireRecord> = alloy_rlp::decode_exact(rlp)
-            .map_err(|error| StorageError::corrupt(place, error.to_string()))?;
+            .map_err(|error| StorageError::corrupt(location, error.to_string()))?;
         let verify = |WireRecord { number, header, body, receipts, access_list }| {
             let access_list = Some(access_list).filter(|list| !list.is_empty());
             Self::new(number, [header, body, receipts], access_list)
@@ -163,7 +165,7 @@ impl BlockRecord {
     }
 }
 
-/// Returns the values and the index keys of a new block.
+/// Encodes a new block, and returns its stored parts and its index keys.
 pub(super) fn encode(block: &SealedBlock, diff: &StateDiff) -> (Values, Vec<Key>) {
     let number = block.number();
     let touched = keys::touched(block, diff);
@@ -211,7 +213,7 @@ pub(super) fn decode_hash(number: u64, value: &[u8]) -> Result<B256, StorageErro
     hash.map(B256::from).ok_or_else(|| Part::Header.corrupt(number, "it is too short"))
 }
 
-/// Derives the index keys of a stored block; [`keys::UNINDEXED`] if it is damaged.
+/// Derives the index keys of a stored block. A damaged block has only the key [`keys::UNINDEXED`].
 pub(crate) fn derive_keys(number: u64, values: &Values) -> Vec<Key> {
     match decode(number, values) {
         Ok((block, touched)) => keys::of_block(&block, &touched),
@@ -224,6 +226,6 @@ pub(super) fn verify_access_list(header: &Header, list: &[u8]) -> Result<(), Sto
     if header.block_access_list_hash.is_none_or(|hash| hash == keccak256(list)) {
         return Ok(());
     }
-    let place = format!("the access list of block {}", header.number);
-    Err(StorageError::corrupt(place, "it does not match the hash in the header"))
+    let location = format!("the access list of block {}", header.number);
+    Err(StorageError::corrupt(location, "it does not match the hash in the header"))
 }

@@ -17,43 +17,47 @@ use crate::{
 };
 use std::{collections::VecDeque, ops::Range, sync::atomic::Ordering};
 
-/// Maximum number of blocks, and of bytes, in one scrub step.
+/// Maximum number of blocks that one scrub step reads.
 const STEP_BLOCKS: u64 = 1024;
+/// The number of block bytes after which a scrub step stops.
 const STEP_BYTES: usize = 4 << 20;
-/// Pages of the index that a step reads.
+/// Maximum number of index pages that one scrub step reads.
 const STEP_PAGES: u64 = 1024;
-/// The name of the index in reports.
+/// The name of the block index in reports of damage and of sizes.
 const INDEX: &str = "index";
 
-/// The position of a scrub of blocks and index. The default is the beginning.
+/// The position of a scrub in the stored blocks and their index. The default value starts a new
+/// scrub.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BlockScrub {
-    /// The next block.
+    /// The number of the next block to verify.
     pub block: u64,
-    /// Once all blocks are read: a block of the run that is being read, and the next page.
+    /// The position in the index, once all blocks are verified: a block in the range of the current
+    /// run, and that run's next page.
     page: Option<(u64, u64)>,
 }
 
-/// Asks other members for consecutive blocks from the start of a range. Returns none if no member
-/// has them.
+/// A callback that requests consecutive blocks from other members, from the start of a range. It
+/// returns an empty list if no member has them.
 pub type BlockSource<'a> = dyn FnMut(Range<u64>) -> Vec<BlockRecord> + 'a;
 
 impl Blocks {
     /// See [`crate::Store::scrub_blocks`].
     pub(crate) fn scrub(
         &self,
-        at: &mut BlockScrub,
+        cursor: &mut BlockScrub,
         damage: &mut Vec<Damage>,
     ) -> Result<bool, StorageError> {
-        let Some((block, page)) = at.page else {
+        let Some((block, page)) = cursor.page else {
             let genesis = self.genesis()?;
             let stored = self.range()?;
-            let start = if at.block <= genesis { genesis } else { at.block.max(stored.start) };
+            let start =
+                if cursor.block <= genesis { genesis } else { cursor.block.max(stored.start) };
             let end =
                 if start == genesis { start + 1 } else { stored.end.min(start + STEP_BLOCKS) };
-            at.block = self.scrub_blocks(start..end, damage);
-            if at.block >= stored.end {
-                at.page = Some((0, 0));
+            cursor.block = self.scrub_blocks(start..end, damage);
+            if cursor.block >= stored.end {
+                cursor.page = Some((0, 0));
             }
             return Ok(true);
         };
@@ -64,19 +68,20 @@ impl Blocks {
             return Ok(false);
         };
         let is_done = run.read(|run| {
-            (page..run.pages().min(page + STEP_PAGES)).try_for_each(|at| run.page(at).map(drop))?;
+            (page..run.pages().min(page + STEP_PAGES))
+                .try_for_each(|page| run.page(page).map(drop))?;
             Ok(page + STEP_PAGES >= run.pages())
         });
         damage.extend(run.damage().map(|problem| index_damage(&run.listed.blocks, problem)));
-        at.page = Some(match is_done {
+        cursor.page = Some(match is_done {
             Ok(false) if run.damage().is_none() => (block, page + STEP_PAGES),
             _ => (run.listed.blocks.end, 0),
         });
         Ok(true)
     }
 
-    /// Checks quickly: the blocks in the table and at least the last thousand, and that every file
-    /// opens.
+    /// Runs a quick integrity check. It verifies the blocks in the table and at least the last
+    /// thousand blocks, and that every file opens.
     pub(crate) fn check(&self) -> Result<Vec<Damage>, StorageError> {
         let extent = Extent::read(&self.env.read()?)?;
         let mut damage = Vec::new();
@@ -111,7 +116,7 @@ impl Blocks {
                 run.check_block(number, &hash);
             }
         }
-        // The scrub tries the blocks in between.
+        // Only the first and last unindexed blocks are checked here; the scrub covers the others.
         for &number in unindexed.first().into_iter().chain(unindexed.last()) {
             if let Ok(Some(record)) = self.record(&self.segments, number) {
                 run.check_block(number, &record.hash());
@@ -119,9 +124,11 @@ impl Blocks {
         }
     }
 
-    /// The sizes of the segments and of the runs, as if they were tables of blocks and of postings.
+    /// Returns the total sizes of the segment files and of the index runs, reported as a table of
+    /// blocks and a table of postings.
     pub(crate) fn file_sizes(&self) -> Result<Vec<TableSizes>, StorageError> {
-        let (segments, runs) = (catalog::segments(&self.env.read()?, 0)?, self.index.runs());
+        let segments = catalog::segments(&self.env.read()?, 0)?;
+        let runs = self.index.runs();
         Ok(vec![
             TableSizes {
                 name: "segments",
@@ -146,23 +153,23 @@ impl Blocks {
     }
 
     /// See [`crate::Store::heal_blocks`].
-    pub(crate) fn heal(&self, source: &mut BlockSource<'_>) -> Result<u64, StorageError> {
+    pub(crate) fn heal(&self, fetcher: &mut BlockSource<'_>) -> Result<u64, StorageError> {
         let mut below = u64::MAX;
-        let mut healed = 0;
+        let mut repaired_count = 0;
         let mut failure = None;
         // Newest first: a block is checked against its child.
         loop {
             let Some(number) = self.damaged.lock().range(..below).next_back().copied() else {
-                return failure.map_or(Ok(healed), Err);
+                return failure.map_or(Ok(repaired_count), Err);
             };
             let blocks = self.rewritten_with(number)?;
             below = blocks.as_ref().map_or(number, |blocks| blocks.start);
-            match blocks.as_ref().map_or(Ok(true), |blocks| self.rewrite(blocks.clone(), source)) {
+            match blocks.as_ref().map_or(Ok(true), |blocks| self.rewrite(blocks.clone(), fetcher)) {
                 Ok(true) => {
                     let mut damaged = self.damaged.lock();
                     let before = damaged.len();
                     damaged.retain(|block| !(below..=number).contains(block));
-                    healed += blocks.map_or(0, |_| (before - damaged.len()) as u64);
+                    repaired_count += blocks.map_or(0, |_| (before - damaged.len()) as u64);
                 }
                 Ok(false) => {}
                 Err(error) => failure = Some(error),
@@ -170,26 +177,26 @@ impl Blocks {
         }
     }
 
-    /// Reads blocks from the disk, not from a cache, until a step's bytes are read. Returns the
-    /// next block.
+    /// Verifies blocks on disk, bypassing the caches, up to the byte limit of one scrub step.
+    /// Returns the number of the next block.
     fn scrub_blocks(&self, blocks: Range<u64>, damage: &mut Vec<Damage>) -> u64 {
         let reader = SegmentReader::new(self.segments.folder());
         let mut bytes = 0;
-        let mut previous = None;
-        let unwinds = self.unwinds.load(Ordering::Acquire);
+        let mut previous_problem = None;
+        let unwind_count = self.unwinds.load(Ordering::Acquire);
         let runs = self.index.runs();
         let mut parent = blocks.start.checked_sub(1).and_then(|number| self.hash(number).ok()?);
         for number in blocks.clone() {
             if bytes >= STEP_BYTES {
                 return number;
             }
-            let place = self.env.read().and_then(|tx| blocks::place(&tx, number)).ok().flatten();
+            let location = self.env.read().and_then(|tx| blocks::place(&tx, number)).ok().flatten();
             let keys = || {
-                self.read(number, |tx, place| {
-                    if place != Place::Table {
+                self.read(number, |tx, location| {
+                    if location != Place::Table {
                         return Ok(());
                     }
-                    let row = self.value(tx, &reader, place, number, Part::Keys)?;
+                    let row = self.value(tx, &reader, location, number, Part::Keys)?;
                     Part::Keys.verify(number, &row).map(drop)
                 })
             };
@@ -199,10 +206,10 @@ impl Blocks {
             match read {
                 Ok(Some(record)) => {
                     bytes += record.size_bytes();
-                    // An unwind holds the lock until it is counted.
+                    // An unwind holds the lock until it has incremented the unwind count.
                     let is_settled = || {
                         let _guard = self.maintenance.lock();
-                        self.unwinds.load(Ordering::Acquire) == unwinds
+                        self.unwinds.load(Ordering::Acquire) == unwind_count
                     };
                     if parent.is_some_and(|parent| parent != record.parent_hash()) && is_settled() {
                         let problem = format!(
@@ -212,20 +219,20 @@ impl Blocks {
                         damage.push(block_damage(SEGMENTS.name, number, problem));
                     }
                     if let Some(run) = runs.iter().find(|run| run.listed.blocks.contains(&number))
-                        && self.unwinds.load(Ordering::Acquire) == unwinds
+                        && self.unwinds.load(Ordering::Acquire) == unwind_count
                     {
                         run.check_block(number, &record.hash());
                     }
                 }
                 Ok(None) | Err(StorageError::BlockPruned { .. }) => {}
                 Err(error) => {
-                    let table = if place == Some(Place::Table) { BLOCKS } else { SEGMENTS };
+                    let table = if location == Some(Place::Table) { BLOCKS } else { SEGMENTS };
                     // A damaged frame or file fails for each of its blocks.
                     let problem = error.to_string();
-                    if previous.as_ref() != Some(&problem) {
+                    if previous_problem.as_ref() != Some(&problem) {
                         damage.push(block_damage(table.name, number, problem.clone()));
                     }
-                    previous = Some(problem);
+                    previous_problem = Some(problem);
                 }
             }
         }
@@ -241,8 +248,8 @@ impl Blocks {
         path.display().to_string()
     }
 
-    /// Returns the range that must be rewritten to repair a block: its segment, or the block alone.
-    /// Returns `None` if it is no longer stored.
+    /// Returns the range that must be rewritten to repair a block: its whole segment, or only that
+    /// block. Returns `None` if it is no longer stored.
     fn rewritten_with(&self, number: u64) -> Result<Option<Range<u64>>, StorageError> {
         let extent = Extent::read(&self.env.read()?)?;
         if (extent.first..extent.sealed).contains(&number) {
@@ -252,40 +259,43 @@ impl Blocks {
         Ok(is_stored.then_some(number..number + 1))
     }
 
-    /// Writes blocks again, the damaged ones from `source`. Returns `false` if it lacks one, or the
-    /// blocks have moved.
+    /// Rewrites a range of blocks, and fetches the damaged ones with `fetcher`. Returns `false` if
+    /// one is unavailable, or if the blocks have moved meanwhile.
     fn rewrite(
         &self,
         blocks: Range<u64>,
-        source: &mut BlockSource<'_>,
+        fetcher: &mut BlockSource<'_>,
     ) -> Result<bool, StorageError> {
-        let unwinds = self.unwinds.load(Ordering::Acquire);
-        let Some(records) = self.collect_records(blocks.clone(), source) else { return Ok(false) };
+        let unwind_count = self.unwinds.load(Ordering::Acquire);
+        let Some(records) = self.collect_records(blocks.clone(), fetcher) else { return Ok(false) };
         let last = match self.header(blocks.end) {
             Ok(Some(child)) => Some(child.parent_hash),
             _ => self.hash(blocks.end - 1)?,
         };
         BlockRecord::check_chain(&records, last.unwrap_or_default())?;
         self.with_maintenance_lock(|state| {
-            let has_moved = self.unwinds.load(Ordering::Acquire) != unwinds
+            let has_moved = self.unwinds.load(Ordering::Acquire) != unwind_count
                 || self.rewritten_with(blocks.start)?.as_ref() != Some(&blocks);
             if has_moved {
                 return Ok(false);
             }
             let extent = Extent::read(&self.env.read()?)?;
             let mut runs = self.index.runs();
-            let mut gone = None;
+            let mut obsolete_segment = None;
             let is_sealed = (extent.first..extent.sealed).contains(&blocks.start);
             let segment = is_sealed.then(|| self.write_segment(state, &records)).transpose()?;
             if is_sealed {
-                gone = self.segment_around(blocks.start)?.1;
-                // A run that was made without these blocks is made again.
+                obsolete_segment = self.segment_around(blocks.start)?.1;
+                // A run that was built without these blocks is rebuilt.
                 runs.retain(|run| {
-                    run.damage().is_none() && !run.unindexed().any(|at| blocks.contains(&at))
+                    run.damage().is_none()
+                        && !run.unindexed().any(|number| blocks.contains(&number))
                 });
                 state.abandon_merge();
             }
-            let (tx, number, values) = (self.env.write()?, blocks.start, &records[0].values);
+            let tx = self.env.write()?;
+            let number = blocks.start;
+            let values = &records[0].values;
             if let Some(segment) = segment {
                 catalog::delete_rows(&tx, SEGMENTS, blocks.clone())?;
                 catalog::list_segment(&tx, &segment)?;
@@ -294,27 +304,27 @@ impl Blocks {
                 self.index.remove(&[(UNINDEXED, number)]);
             }
             put_access_lists(&tx, &records, extent.end)?;
-            self.commit(state, tx, runs, gone.as_slice(), |_| {})?;
+            self.commit(state, tx, runs, obsolete_segment.as_slice(), |_| {})?;
             Ok(true)
         })
     }
 
     /// Returns the records of a range: local ones where they are intact, and the others from
-    /// `source`.
+    /// `fetcher`.
     fn collect_records(
         &self,
         blocks: Range<u64>,
-        source: &mut BlockSource<'_>,
+        fetcher: &mut BlockSource<'_>,
     ) -> Option<Vec<BlockRecord>> {
         let reader = SegmentReader::new(self.segments.folder());
         let mut fetched = VecDeque::<BlockRecord>::new();
         let record = |number| {
             let copy = fetched.pop_front();
-            if let Ok(own) = self.record(&reader, number) {
-                return own;
+            if let Ok(local) = self.record(&reader, number) {
+                return local;
             }
             let copy = copy.or_else(|| {
-                fetched = source(number..blocks.end).into();
+                fetched = fetcher(number..blocks.end).into();
                 fetched.pop_front()
             });
             copy.filter(|copy| copy.number() == number)

@@ -1,11 +1,12 @@
-//! Runs: files of sorted postings. A posting records that a block contains a key.
+//! Index runs: immutable files of sorted postings. A posting records that a block contains a key.
 //!
 //! ```text
 //! leaf pages    postings
 //! fence pages   the first posting of each leaf
 //! trailer       the first posting of each fence page
 //! page          count (2), postings, zeros, checksum (4); 4,096 bytes
-//! posting       varints: key less the previous key; block less the previous block if the key is the same, else less the base
+//! posting       two varints: key minus the previous key; block minus the previous block if the
+//!               key is the same, otherwise minus the base
 //! ```
 //! The trailer is held in memory, so a lookup reads two pages in a run of any size.
 
@@ -23,26 +24,29 @@ const PAGE_BYTES: usize = 4096;
 const COUNT_BYTES: usize = 2;
 /// The maximum size of a posting: two varints of 48 and 64 bits.
 const POSTING_BYTES_MAX: usize = 7 + 10;
-/// Postings that always fit into a page.
+/// The number of postings in a fence page, which is the number that always fits into a page.
 const FENCES_PER_PAGE: usize = (PAGE_BYTES - COUNT_BYTES - CHECKSUM_BYTES) / POSTING_BYTES_MAX;
 /// The format identifier, which is included in the trailer's checksum.
 const FORMAT: &[u8] = b"run 1";
 
-/// A key and a block that has it.
+/// An index key and the number of a block that contains it.
 pub(super) type Posting = (Key, u64);
 
-/// Returns the postings of a page, by its number.
+/// A callback that returns the postings of a run's page, given the page number.
 type PageReader<'a> = dyn Fn(u64) -> Result<Arc<Vec<Posting>>, StorageError> + 'a;
 
+/// The trailer of an index run's file.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Trailer {
     /// A lower bound on the block numbers of all postings.
     base: u64,
+    /// The number of leaf pages.
     leaves: u64,
+    /// The first posting of each fence page.
     top: Vec<Posting>,
 }
 
-/// Writes a run from postings in ascending order.
+/// Writes an index run from postings in ascending order.
 #[derive(Debug)]
 pub(super) struct RunWriter {
     file: FileWriter,
@@ -55,11 +59,19 @@ pub(super) struct RunWriter {
 }
 
 impl RunWriter {
-    /// Creates a run whose postings name no block below `base`.
-    pub(super) fn create(path: PathBuf, base: u64) -> Result<Self, StorageError> {
+    /// Creates a run whose postings refer to no block below `base_block`.
+    pub(super) fn create(path: PathBuf, base_block: u64) -> Result<Self, StorageError> {
         let file = FileWriter::create(path)?;
         let page = vec![0; COUNT_BYTES];
-        Ok(Self { file, base, page, page_count: 0, previous: None, fences: vec![], postings: 0 })
+        Ok(Self {
+            file,
+            base: base_block,
+            page,
+            page_count: 0,
+            previous: None,
+            fences: vec![],
+            postings: 0,
+        })
     }
 
     pub(super) fn push(&mut self, posting: Posting) -> Result<(), StorageError> {
@@ -87,7 +99,8 @@ impl RunWriter {
         Ok((self.postings, self.file.finish(FORMAT, &trailer)?))
     }
 
-    fn encode(&mut self, posting @ (key, block): Posting) {
+    fn encode(&mut self, posting: Posting) {
+        let (key, block) = posting;
         assert!(self.previous < Some(posting), "postings are written in ascending order");
         let (previous_key, previous_block) = self.previous.unwrap_or((0, self.base));
         let from = if key == previous_key { previous_block } else { self.base };
@@ -109,12 +122,13 @@ impl RunWriter {
         let mut page = std::mem::replace(&mut self.page, vec![0; COUNT_BYTES]);
         page[..COUNT_BYTES].copy_from_slice(&self.page_count.to_be_bytes());
         page.resize(PAGE_BYTES - CHECKSUM_BYTES, 0);
-        (self.page_count, self.previous) = (0, None);
+        self.page_count = 0;
+        self.previous = None;
         self.file.write(&checksum::append(&self.file.len().to_be_bytes(), page))
     }
 }
 
-/// An open run.
+/// Reads the file of an index run.
 #[derive(Debug)]
 pub(super) struct Run {
     file: FileReader,
@@ -129,10 +143,10 @@ impl Run {
 
     /// Checks that the file matches its catalog entry: it has the listed size, and its base is not
     /// above the first listed block.
-    pub(super) fn check_listing(&self, listed: &Listed) -> Result<(), StorageError> {
-        self.file.check_size(listed.bytes)?;
-        if self.trailer.base > listed.blocks.start {
-            return Err(self.lacks(listed.blocks.start));
+    pub(super) fn check_listing(&self, catalog_entry: &Listed) -> Result<(), StorageError> {
+        self.file.check_size(catalog_entry.bytes)?;
+        if self.trailer.base > catalog_entry.blocks.start {
+            return Err(self.lacks(catalog_entry.blocks.start));
         }
         Ok(())
     }
@@ -155,7 +169,7 @@ impl Run {
         }
     }
 
-    /// The number of leaves, which are the first pages.
+    /// Returns the number of leaf pages, which come first in the file.
     pub(super) fn leaves(&self) -> u64 {
         self.trailer.leaves
     }
@@ -164,8 +178,8 @@ impl Run {
         self.trailer.leaves + self.trailer.top.len() as u64
     }
 
-    /// Returns the first blocks of a range that have a key, in `order`: those of one page. Empty
-    /// only if there is none.
+    /// Returns the first blocks of a range, in `order`, that contain a key. It returns the hits of
+    /// one page, and is empty only if no such block exists.
     pub(super) fn find(
         &self,
         key: Key,
@@ -183,30 +197,30 @@ impl Run {
         order: Order,
         read_page: &PageReader<'_>,
     ) -> Result<Vec<u64>, StorageError> {
-        let wanted = (key, blocks.start)..(key, blocks.end);
+        let posting_range = (key, blocks.start)..(key, blocks.end);
         let postings = match order {
-            Order::Descending => match self.last_leaf_before(wanted.end, read_page)? {
+            Order::Descending => match self.last_leaf_before(posting_range.end, read_page)? {
                 Some(leaf) => read_page(leaf)?,
                 None => Arc::default(),
             },
             Order::Ascending => {
-                let leaf = self.last_leaf_before(wanted.start, read_page)?.unwrap_or(0);
+                let leaf = self.last_leaf_before(posting_range.start, read_page)?.unwrap_or(0);
                 let mut postings = Arc::<Vec<Posting>>::default();
                 for leaf in leaf..self.leaves().min(leaf + 2) {
                     postings = read_page(leaf)?;
-                    if postings.last() >= Some(&wanted.start) {
+                    if postings.last() >= Some(&posting_range.start) {
                         break;
                     }
                 }
                 postings
             }
         };
-        let found = &postings[postings.partition_point(|posting| *posting < wanted.start)..];
-        let found = &found[..found.partition_point(|posting| *posting < wanted.end)];
+        let found = &postings[postings.partition_point(|posting| *posting < posting_range.start)..];
+        let found = &found[..found.partition_point(|posting| *posting < posting_range.end)];
         Ok(order.take(found.iter().map(|(_, block)| *block), usize::MAX))
     }
 
-    /// Reads a page.
+    /// Reads and verifies a page, and decodes its postings.
     pub(super) fn page(&self, page: u64) -> Result<Vec<Posting>, StorageError> {
         let bytes = self.file.read_checked(page * PAGE_BYTES as u64, PAGE_BYTES)?;
         let count = u16::from_be_bytes([bytes[0], bytes[1]]);
@@ -239,7 +253,7 @@ impl Run {
         read_page: &PageReader<'_>,
     ) -> Result<Option<u64>, StorageError> {
         let last_before = |fences: &[Posting]| {
-            fences.partition_point(|fence| *fence < target).checked_sub(1).map(|at| at as u64)
+            fences.partition_point(|fence| *fence < target).checked_sub(1).map(|index| index as u64)
         };
         let Some(page) = last_before(&self.trailer.top) else { return Ok(None) };
         let within = last_before(&read_page(self.leaves() + page)?);

@@ -5,29 +5,10 @@ use super::{
     index::Search,
     keys::{self, Key},
 };
-use crate::{LogQuery, StorageError};
+use crate::{LogQuery, Order, StorageError};
 use alloy_primitives::Address;
 use blockraft_primitives::CommittedBlock;
 use std::{collections::VecDeque, convert::Infallible, ops::Range, sync::Arc};
-
-/// The direction of a search.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Order {
-    /// Oldest block first.
-    Ascending,
-    /// Newest block first.
-    Descending,
-}
-
-impl Order {
-    /// Returns the first `count` of ascending items in this order.
-    pub(super) fn take<T>(self, items: impl DoubleEndedIterator<Item = T>, count: usize) -> Vec<T> {
-        match self {
-            Self::Ascending => items.take(count).collect(),
-            Self::Descending => items.rev().take(count).collect(),
-        }
-    }
-}
 
 /// The criteria of a block search.
 #[derive(Clone, Copy, Debug)]
@@ -37,9 +18,9 @@ pub(crate) enum Wanted<'a> {
     Sender(Address),
 }
 
-/// The numbers of the candidate blocks of a search. There are no false negatives but may be false
-/// positives, so the caller checks each block. It reads the index lazily and holds no MDBX
-/// transaction.
+/// An iterator over the numbers of the blocks that may match a search. There are no false negatives
+/// but may be false positives, so the caller checks each block. It reads the index lazily and holds
+/// no MDBX transaction.
 #[derive(Debug)]
 pub struct BlockSearch {
     blocks: Arc<Blocks>,
@@ -48,28 +29,28 @@ pub struct BlockSearch {
     is_for_logs: bool,
     order: Order,
     stored: Search,
-    /// The blocks of the range that were not on disk when the search began, in ascending order.
+    /// The blocks of the range that were not on disk when the search started, in ascending order.
     queued: VecDeque<CommittedBlock>,
 }
 
 impl BlockSearch {
     pub(crate) fn new(
         blocks: Arc<Blocks>,
-        wanted: Wanted<'_>,
+        criteria: Wanted<'_>,
         range: Range<u64>,
         order: Order,
-        mut queued: VecDeque<CommittedBlock>,
+        mut unpersisted: VecDeque<CommittedBlock>,
     ) -> Self {
-        let constraints = match wanted {
+        let constraints = match criteria {
             Wanted::Logs(query) => keys::of_logs(query),
             Wanted::Account(address) => keys::of_account(&address),
             Wanted::Sender(address) => keys::of_sender(&address),
         };
-        queued.retain(|queued| range.contains(&queued.block.number()));
-        let end = queued.front().map_or(range.end, |queued| queued.block.number());
-        let stored = Search::new(&constraints, range.start..end, order);
-        let is_for_logs = matches!(wanted, Wanted::Logs(_));
-        Self { blocks, constraints, is_for_logs, order, stored, queued }
+        unpersisted.retain(|unpersisted| range.contains(&unpersisted.block.number()));
+        let end = unpersisted.front().map_or(range.end, |unpersisted| unpersisted.block.number());
+        let index_search = Search::new(&constraints, range.start..end, order);
+        let is_for_logs = matches!(criteria, Wanted::Logs(_));
+        Self { blocks, constraints, is_for_logs, order, stored: index_search, queued: unpersisted }
     }
 
     fn next_stored(&mut self) -> Option<Result<u64, StorageError>> {
@@ -95,8 +76,10 @@ impl BlockSearch {
                     let bytes = keys.capacity() * size_of::<Key>();
                     Ok::<_, Infallible>((keys, bytes))
                 });
-            let has_one = |of: &Vec<Key>| of.iter().any(|key| keys.binary_search(key).is_ok());
-            if self.constraints.iter().all(has_one) {
+            let matches_constraint = |constraint: &Vec<Key>| {
+                constraint.iter().any(|key| keys.binary_search(key).is_ok())
+            };
+            if self.constraints.iter().all(matches_constraint) {
                 return Some(block.number());
             }
         }

@@ -1,16 +1,17 @@
 //! Segments: files that hold a range of blocks and never change.
 //!
 //! ```text
-//! zstd frames                        each holds one part of consecutive blocks: length (4), value, ..
+//! zstd frames                        each holds one part of consecutive blocks:
+//!                                    length (4), value, ..
 //! table of frames, its checksum (4)  postcard
 //! length of the table (4)
 //! ```
-//! Headers, bodies and receipts lie in frames of their own: they compress better so, and a header
-//! costs no body.
+//! Headers, bodies and receipts are stored in separate frames. They compress better that way, and
+//! reading a header does not decompress a body.
 //!
 //! In format 2, a large block has an empty body and empty receipts in those frames. It has one
-//! frame for each of its slices instead (`slices.rs`), and one for its outline, which lists them. A
-//! segment without a large block is written in format 1.
+//! frame for each of its slices instead (`block_slices.rs`), and one for its outline, which lists
+//! them. A segment without a large block is written in format 1.
 
 use super::{
     cache::Cache,
@@ -35,15 +36,17 @@ use zstd::bulk::{Compressor, Decompressor};
 /// Target frame size in bytes. A frame is closed after the first value that reaches it.
 const FRAME_BYTES: usize = 64 * 1024;
 const COMPRESSION_LEVEL: i32 = 3;
-/// The names of the formats, which the checksum of the table includes.
+/// The identifier of segment format 1. The checksum of the frame table includes the identifier.
 const FORMAT_1: &[u8] = b"segment 1";
 const FORMAT_2: &[u8] = b"segment 2";
-/// The size of body and receipts from which a block is stored in slices, in bytes.
+/// The minimum combined size of body and receipts, in bytes, at which a block is stored in slices.
 const SLICED_BYTES_MIN: usize = 2 * SLICE_BYTES;
-/// The kinds of frames that follow those of [`Part::STORED`].
+/// The kind of a frame that holds a block's outline. Lower kinds are those of [`Part::STORED`].
 const OUTLINE: u8 = 3;
+/// The kind of a frame that holds one slice of a large block.
 const SLICE: u8 = 4;
 
+/// The location and size of one zstd frame in a segment file.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct Frame {
     part: u8,
@@ -53,7 +56,8 @@ struct Frame {
     plain_bytes: usize,
 }
 
-/// The content of an outline's frame, as postcard.
+/// The outline of a sliced block with the locations of its slices, as a segment frame stores it in
+/// postcard.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct StoredOutline {
     pub(super) outline: Outline,
@@ -80,11 +84,11 @@ impl SegmentWriter {
         Ok(Self { file, compressor, frames: Vec::new(), open: Default::default() })
     }
 
-    /// Adds the block that follows the last one.
+    /// Appends the next block to the segment.
     pub(super) fn push(&mut self, number: u64, values: &Values) -> Result<(), StorageError> {
         let [header, body, receipts] = values;
         let mut values: [&[u8]; 3] = [header, body, receipts];
-        // A damaged block cannot be divided, and is stored as it is.
+        // A damaged block cannot be split into slices, and is stored unchanged.
         if body.len() + receipts.len() >= SLICED_BYTES_MIN
             && let Ok(block) = SlicedBlock::new(number, body, receipts)
         {
@@ -122,7 +126,8 @@ impl SegmentWriter {
         self.frames.push(write_frame(
             &mut self.file,
             &mut self.compressor,
-            (part as u8, first_block),
+            part as u8,
+            first_block,
             &content,
         )?);
         Ok(())
@@ -133,14 +138,15 @@ impl SegmentWriter {
         let mut compressor = Compressor::with_dictionary(COMPRESSION_LEVEL, &dictionary)
             .map_err(|error| StorageError::io(self.file.path(), error))?;
         let write =
-            |slice: &Bytes| write_frame(&mut self.file, &mut compressor, (SLICE, number), slice);
+            |slice: &Bytes| write_frame(&mut self.file, &mut compressor, SLICE, number, slice);
         let frames = block.slices.iter().map(write).collect::<Result<_, _>>()?;
         let stored = StoredOutline { outline: block.outline, dictionary, frames };
         let content = postcard::to_stdvec(&stored).expect("numbers and bytes always serialise");
         self.frames.push(write_frame(
             &mut self.file,
             &mut self.compressor,
-            (OUTLINE, number),
+            OUTLINE,
+            number,
             &content,
         )?);
         Ok(())
@@ -150,7 +156,8 @@ impl SegmentWriter {
 fn write_frame(
     file: &mut FileWriter,
     compressor: &mut Compressor<'_>,
-    (part, first_block): (u8, u64),
+    part: u8,
+    first_block: u64,
     content: &[u8],
 ) -> Result<Frame, StorageError> {
     let compressed =
@@ -161,6 +168,7 @@ fn write_frame(
     Ok(Frame { part, first_block, offset, stored_bytes: stored.len(), plain_bytes: content.len() })
 }
 
+/// An open segment file with its frame table.
 #[derive(Debug)]
 struct Segment {
     file: FileReader,
@@ -168,7 +176,7 @@ struct Segment {
     frames: Vec<Frame>,
 }
 
-/// Reads the segments of a folder. It keeps the last used files open and the last used frames
+/// Reads the segment files of a folder. It keeps the last used files open and the last used frames
 /// decompressed.
 #[derive(Debug)]
 pub(super) struct SegmentReader {
@@ -232,9 +240,9 @@ impl SegmentReader {
         &self,
         id: u64,
         stored: &StoredOutline,
-        at: usize,
+        slice_index: usize,
     ) -> Result<Bytes, StorageError> {
-        self.content(id, &stored.frames[at], &stored.dictionary)
+        self.content(id, &stored.frames[slice_index], &stored.dictionary)
     }
 
     /// Returns a part of a block, with its checksum. Body and receipts are empty if the block has
@@ -255,7 +263,8 @@ impl SegmentReader {
         Ok(content.slice_ref(value))
     }
 
-    /// Fails unless the file is there with its listed size, and its table of frames is intact.
+    /// Fails unless the segment file exists, has the size in the catalog, and has an intact frame
+    /// table.
     pub(super) fn check(&self, id: u64, bytes: u64) -> Result<(), StorageError> {
         self.open(id)?.file.check_size(bytes).inspect_err(|_| self.close_files())
     }

@@ -18,14 +18,15 @@ use std::ops::Range;
 
 /// Target size of a slice in bytes. A slice ends with the first transaction that reaches it.
 pub(super) const SLICE_BYTES: usize = 64 * 1024;
-/// Transactions that are hashed together. This number stays on the calling thread.
+/// The number of transactions that are hashed in one batch. A batch of this size is hashed on the
+/// calling thread.
 const HASH_CHUNK_LEN: usize = 256;
 /// The maximum size of a compression dictionary in bytes. Every read of a slice loads it.
 const DICTIONARY_BYTES_MAX: usize = 256 * 1024;
 /// The zero bytes before an address in a 32-byte word.
 const ADDRESS_PADDING: [u8; 12] = [0; 12];
 
-/// A short fingerprint. Readers verify every hit.
+/// A 16-bit fingerprint of a transaction hash, log address or topic. Readers verify every hit.
 pub(super) type Tag = [u8; 2];
 
 pub(super) fn tag_of_key(key: Key) -> Tag {
@@ -60,10 +61,10 @@ pub(super) struct SliceInfo {
 }
 
 impl SliceInfo {
-    /// Returns whether the slice's logs have one tag of each list.
+    /// Returns whether the slice's logs have at least one tag of each list.
     pub(super) fn may_match(&self, constraints: &[Vec<Tag>]) -> bool {
-        let (own, _) = self.log_tags.as_chunks();
-        constraints.iter().all(|tags| tags.iter().any(|tag| own.binary_search(tag).is_ok()))
+        let (slice_tags, _) = self.log_tags.as_chunks();
+        constraints.iter().all(|tags| tags.iter().any(|tag| slice_tags.binary_search(tag).is_ok()))
     }
 }
 
@@ -71,8 +72,8 @@ impl Outline {
     /// Returns the indices of the transactions that may have this hash.
     pub(super) fn candidates(&self, hash: &B256) -> impl Iterator<Item = usize> {
         let (tags, _) = self.hash_tags.as_chunks();
-        let wanted = tag_of_hash(hash);
-        (0..tags.len()).filter(move |index| tags[*index] == wanted)
+        let tag = tag_of_hash(hash);
+        (0..tags.len()).filter(move |index| tags[*index] == tag)
     }
 
     pub(super) fn transaction_count(&self) -> usize {
@@ -103,7 +104,7 @@ impl Outline {
     }
 }
 
-/// A block's slices in memory.
+/// A block's transactions and receipts in memory, split into slices that can be read separately.
 #[derive(Debug)]
 pub(super) struct SlicedBlock {
     pub(super) outline: Outline,
@@ -111,7 +112,7 @@ pub(super) struct SlicedBlock {
 }
 
 impl SlicedBlock {
-    /// Verifies and divides the stored body and receipts of a block.
+    /// Verifies the stored body and receipts of a block, and splits them into slices.
     pub(super) fn new(number: u64, body: &[u8], receipts: &[u8]) -> Result<Self, StorageError> {
         Part::Body.verify(number, body)?;
         Part::Receipts.verify(number, receipts)?;
@@ -142,7 +143,8 @@ impl SlicedBlock {
                     tags.extend(keys::of_log(address, topics).map(tag_of_key));
                     next.first_log_index += 1;
                 }
-                (next.first_index, next.gas_before) = (parsed.len(), receipt.cumulative_gas_used);
+                next.first_index = parsed.len();
+                next.gas_before = receipt.cumulative_gas_used;
                 if lengths[0] + lengths[1] >= SLICE_BYTES || transactions.0.is_empty() {
                     break;
                 }
@@ -167,17 +169,24 @@ impl SlicedBlock {
         let mut dictionary = ADDRESS_PADDING.to_vec();
         // The only slice with each address so far; `None` once the address is in the dictionary.
         let mut seen = AddressMap::<Option<usize>>::default();
-        for (at, (info, slice)) in self.outline.slices.iter().zip(&self.slices).enumerate() {
+        for (slice_index, (info, slice)) in self.outline.slices.iter().zip(&self.slices).enumerate()
+        {
             let (transactions, receipts) = slice.split_at(info.receipts_offset);
             let transactions = Items(transactions).filter_map(TransactionItem::parse);
             let parties = transactions.flat_map(|tx| [Some(tx.sender), tx.likely_recipient()]);
-            let logs = Items(receipts).filter_map(ReceiptItem::parse).flat_map(|it| it.logs);
+            let logs =
+                Items(receipts).filter_map(ReceiptItem::parse).flat_map(|receipt| receipt.logs);
             let logged = logs.filter_map(parse_log).flat_map(|(address, topics)| {
                 let padded = topics.filter(|topic| topic.starts_with(&ADDRESS_PADDING));
                 padded.map(Address::from_word).chain([address])
             });
             for address in parties.flatten().chain(logged) {
-                if seen.entry(address).or_insert(Some(at)).take_if(|first| *first != at).is_some() {
+                if seen
+                    .entry(address)
+                    .or_insert(Some(slice_index))
+                    .take_if(|first| *first != slice_index)
+                    .is_some()
+                {
                     dictionary.extend_from_slice(address.as_slice());
                 }
             }

@@ -9,7 +9,7 @@ use std::{fs::File, io, path::Path};
 pub struct DiskSpace {
     /// Bytes available to this process.
     pub free: u64,
-    /// The size of the file system.
+    /// The size of the file system in bytes.
     pub total: u64,
 }
 
@@ -57,7 +57,8 @@ pub(crate) fn allocate(path: &Path, bytes: u64) -> Result<(), StorageError> {
 fn take_space(file: &File, bytes: u64) -> io::Result<()> {
     use nix::{errno::Errno, fcntl::posix_fallocate};
     match posix_fallocate(file, 0, bytes.cast_signed()) {
-        // Of file systems that cannot do this, none is full by surprise: they write at once.
+        // File systems that cannot preallocate write immediately, so they do not run out of space
+        // later.
         Ok(()) | Err(Errno::EOPNOTSUPP | Errno::EINVAL) => Ok(()),
         Err(errno) => Err(errno.into()),
     }

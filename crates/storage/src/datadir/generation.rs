@@ -2,8 +2,8 @@
 //! the others.
 
 use super::{
-    DATA_FILE, DOWNLOAD, DataDir, Layout, absence, clear_folder,
-    layout::{CHAIN_MARKERS, number_after},
+    CURRENT, DATA_FILE, DOWNLOAD, DataDir, Layout, absence, clear_folder,
+    layout::{CHAIN_MARKERS, GENERATION_PREFIX, number_of},
     list, read_if_there, remove_file, remove_folder, remove_if_empty, sync_dir, volumes,
     write_file,
 };
@@ -14,13 +14,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-pub(super) const CURRENT: &str = "CURRENT";
-const PREFIX: &str = "generation-";
-
 /// The paths of one generation of chain and state.
 #[derive(Clone, Debug)]
 pub(crate) struct Generation {
-    /// The generation's number. It starts at 0, and each transfer or restore increments it.
+    /// The generation's number. It starts at 0, and each state transfer or restore increments it.
     pub(crate) number: u64,
     /// The directory that holds `chain` and the shards. For generation 0 it is the data directory.
     pub(crate) root: PathBuf,
@@ -30,7 +27,7 @@ impl DataDir {
     pub(crate) fn generation(&self, number: u64) -> Generation {
         let root = match number {
             0 => self.root.clone(),
-            _ => self.root.join(format!("{PREFIX}{number}")),
+            _ => self.root.join(format!("{GENERATION_PREFIX}{number}")),
         };
         Generation { number, root }
     }
@@ -66,7 +63,7 @@ impl DataDir {
         StorageError::corrupt(path.display().to_string(), problem)
     }
 
-    /// Switches to another generation: from here on a restart opens that one.
+    /// Durably makes generation `number` the current one, which the next start opens.
     pub(crate) fn set_current(&self, number: u64) -> Result<(), StorageError> {
         // Earlier releases would delete the folders on volumes as generation 0. The suffix makes
         // them refuse the directory first.
@@ -113,7 +110,7 @@ impl DataDir {
             remove_file(&current.root.join(DOWNLOAD))?;
         }
         for other in [self.generation(0)].into_iter().chain(self.later_generations(0)?) {
-            // An interrupted transfer continues.
+            // An interrupted state transfer will be resumed, so its generation stays.
             let is_download =
                 other.number == current.number + 1 && other.root.join(DOWNLOAD).exists();
             if other.number != current.number && !is_download {
@@ -129,7 +126,7 @@ impl Generation {
         self.root.join("chain")
     }
 
-    /// The file of the chain's environment.
+    /// Returns the path of the chain's MDBX data file.
     pub(crate) fn chain_file(&self) -> PathBuf {
         self.chain().join(DATA_FILE)
     }
@@ -138,7 +135,7 @@ impl Generation {
         self.root.join(format!("state-{shard:02}"))
     }
 
-    /// Whether it has a chain and is not being downloaded.
+    /// Returns whether the generation has a chain and is not being downloaded.
     pub(crate) fn is_complete(&self) -> bool {
         matches!(absence(&self.chain_file()), Ok(None)) && !self.root.join(DOWNLOAD).exists()
     }
@@ -199,11 +196,6 @@ impl Generation {
 
     /// Returns the subfolder of this generation on a volume.
     fn folder_in(&self, volume: &Path) -> PathBuf {
-        volume.join(format!("{PREFIX}{}", self.number))
+        volume.join(format!("{GENERATION_PREFIX}{}", self.number))
     }
-}
-
-/// Returns the number in the name of a generation's folder.
-pub(super) fn number_of(path: &Path) -> Option<u64> {
-    number_after(PREFIX, path)
 }

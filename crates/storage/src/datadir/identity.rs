@@ -1,8 +1,8 @@
 //! The `identity` file: the cluster, the node, and the rules that `genesis.json` must keep.
 //!
-//! The hash of block 0 covers neither the chain id nor the forks, so an edit of these would change
-//! one member's rules without the log. The file therefore holds a copy of the genesis without its
-//! accounts. Earlier releases ignore that key.
+//! The hash of block 0 covers neither the chain id nor the hardforks, so an edit of these would
+//! change one member's rules without the log. The file therefore holds a copy of the genesis
+//! without its accounts. Earlier releases ignore that key.
 
 use super::{DataDir, GENESIS, IDENTITY, read_if_there, write_file};
 use crate::{Identity, StorageError};
@@ -11,28 +11,30 @@ use blockraft_primitives::ClusterGenesis;
 use serde::{Deserialize, Serialize};
 use std::{os::unix::fs::MetadataExt, sync::Arc};
 
-/// The number of changed keys that an error names.
+/// The maximum number of changed genesis keys that an error message lists.
 const SHOWN_KEY_COUNT_MAX: usize = 8;
 /// The size up to which every start hashes the accounts of `genesis.json`. Those of a larger file
 /// are hashed after it has changed.
 const CHECKED_BYTES_MAX: u64 = 256 << 10;
 
+/// The content of the `identity` file.
 #[derive(Debug, Serialize, Deserialize)]
 struct IdentityFile {
     #[serde(flatten)]
     identity: Identity,
-    /// Absent until this release has opened the directory.
+    /// The recorded genesis rules. They are absent until this release has opened the directory.
     #[serde(skip_serializing_if = "Option::is_none")]
     rules: Option<RecordedRules>,
 }
 
+/// The copy of the genesis rules against which `genesis.json` is checked.
 #[derive(Debug, Serialize, Deserialize)]
 struct RecordedRules {
     genesis_hash: B256,
     state_root: B256,
     /// The genesis as JSON text, which preserves numbers of any size.
     genesis: String,
-    /// The version of a large file whose accounts have been verified.
+    /// The size and modification time of a large genesis file when its accounts were verified.
     #[serde(skip_serializing_if = "Option::is_none")]
     verified: Option<FileVersion>,
     /// Whether the accounts had already been edited under an earlier release. Such a directory
@@ -41,6 +43,7 @@ struct RecordedRules {
     has_edited_accounts: bool,
 }
 
+/// The size and modification time of `genesis.json`, which reveal an edit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct FileVersion {
     bytes: u64,
@@ -77,8 +80,8 @@ impl DataDir {
         has_edited_accounts: bool,
     ) -> Result<(), StorageError> {
         let mut text = Vec::new();
-        let bare = ClusterGenesis { accounts: Arc::default(), ..genesis.clone() };
-        bare.write_json(&mut text).expect("writing to memory cannot fail");
+        let without_accounts = ClusterGenesis { accounts: Arc::default(), ..genesis.clone() };
+        without_accounts.write_json(&mut text).expect("writing to memory cannot fail");
         let rules = RecordedRules {
             genesis_hash: genesis.hash(),
             state_root: genesis.header.state_root,
@@ -96,10 +99,11 @@ impl DataDir {
         rules: &ClusterGenesis,
     ) -> Result<(), StorageError> {
         let file = self.read_identity_file()?;
-        let recorded =
-            file.rules.filter(|it| it.genesis_hash == rules.hash() && !it.has_edited_accounts);
+        let recorded = file
+            .rules
+            .filter(|entry| entry.genesis_hash == rules.hash() && !entry.has_edited_accounts);
         let version = self.large_genesis_version();
-        let is_recorded = recorded.as_ref().is_some_and(|it| it.verified == version);
+        let is_recorded = recorded.as_ref().is_some_and(|entry| entry.verified == version);
         if version.is_some() {
             if is_recorded {
                 return Ok(());
@@ -122,13 +126,17 @@ impl DataDir {
     }
 
     fn large_genesis_version(&self) -> Option<FileVersion> {
-        let file =
-            self.root.join(GENESIS).metadata().ok().filter(|it| it.len() > CHECKED_BYTES_MAX)?;
+        let file = self
+            .root
+            .join(GENESIS)
+            .metadata()
+            .ok()
+            .filter(|metadata| metadata.len() > CHECKED_BYTES_MAX)?;
         Some(FileVersion { bytes: file.len(), modified: (file.mtime(), file.mtime_nsec()) })
     }
 
-    /// Undoes the edits of `config` that leave the rules alone, because the cluster id is a hash of
-    /// that whole section.
+    /// Undoes the edits of `config` that do not affect the rules, because the cluster id is a hash
+    /// of that whole section.
     pub(super) fn without_neutral_edits(&self, mut file: ClusterGenesis) -> ClusterGenesis {
         if let Ok(Some(recorded)) = self.recorded_rules(file.hash())
             && changed_rules(&file, &recorded).is_empty()
@@ -163,9 +171,11 @@ impl DataDir {
 
     /// Returns the recorded genesis, if it has this hash.
     fn recorded_rules(&self, hash: B256) -> Result<Option<ClusterGenesis>, StorageError> {
-        let recorded = self.read_identity_file()?.rules.filter(|it| it.genesis_hash == hash);
+        let recorded = self.read_identity_file()?.rules.filter(|entry| entry.genesis_hash == hash);
         recorded
-            .map(|it| ClusterGenesis::without_accounts(it.genesis.as_bytes(), it.state_root))
+            .map(|entry| {
+                ClusterGenesis::without_accounts(entry.genesis.as_bytes(), entry.state_root)
+            })
             .transpose()
             .map_err(|error| self.damaged_identity(&error.to_string()))
     }

@@ -2,8 +2,7 @@
 //! and is never moved or deleted.
 
 use super::{
-    DATA_FILE, DOWNLOAD, GENESIS, IDENTITY, INIT, LOCK, TEMPORARY, generation, list,
-    retired::DESCRIPTION,
+    CURRENT, DATA_FILE, DESCRIPTION, DOWNLOAD, GENESIS, IDENTITY, INIT, LOCK, TEMPORARY, list,
 };
 use crate::StorageError;
 use std::{
@@ -14,6 +13,8 @@ use std::{
 /// The marker files in a data directory that describe its chain, and become invalid when that chain
 /// is replaced.
 pub(crate) const CHAIN_MARKERS: [&str; 3] = ["HOLD", "INHERITED", "UNLOGGED"];
+/// The start of the name of a generation's folder, which the generation's number follows.
+pub(super) const GENERATION_PREFIX: &str = "generation-";
 /// The files of an MDBX environment.
 pub(crate) const MDBX_FILES: [&str; 2] = [DATA_FILE, "mdbx.lck"];
 
@@ -32,7 +33,7 @@ pub(crate) enum Layout {
     Snapshots,
 }
 
-/// A file or folder that the node has written.
+/// A file or folder that the node has written, and may therefore move or delete.
 #[derive(Debug)]
 pub(crate) struct OwnEntry {
     pub(crate) path: PathBuf,
@@ -41,7 +42,8 @@ pub(crate) struct OwnEntry {
 }
 
 impl Layout {
-    /// Returns the node's entries in `folder`, sorted by name. A missing folder has none.
+    /// Returns the files and folders in `folder` that the node has written, sorted by name. A
+    /// missing folder has none.
     pub(crate) fn entries(self, folder: &Path) -> Result<Vec<OwnEntry>, StorageError> {
         if !folder.is_dir() {
             return Ok(Vec::new());
@@ -49,8 +51,8 @@ impl Layout {
         let classify = |path: PathBuf| {
             let name = path.file_name()?.to_str()?;
             let layout = self.subfolder(name).filter(|_| !path.is_file());
-            let is_own = layout.is_some() || (self.has_file(name) && !path.is_dir());
-            is_own.then_some(OwnEntry { path, layout })
+            let is_managed = layout.is_some() || (self.has_file(name) && !path.is_dir());
+            is_managed.then_some(OwnEntry { path, layout })
         };
         Ok(list(folder)?.into_iter().filter_map(classify).collect())
     }
@@ -69,8 +71,7 @@ impl Layout {
         };
         match self {
             Self::Directory => {
-                [LOCK, GENESIS, IDENTITY, DOWNLOAD, DESCRIPTION, generation::CURRENT]
-                    .contains(&name)
+                [LOCK, GENESIS, IDENTITY, DOWNLOAD, DESCRIPTION, CURRENT].contains(&name)
                     || CHAIN_MARKERS.contains(&name)
                     || (is_temporary && name == "input.snapshot")
             }
@@ -91,7 +92,7 @@ impl Layout {
             (Self::Directory, "log") => Some(Self::Log),
             (Self::Directory, INIT) => Some(Self::Directory),
             (Self::Directory, _) if name == "chain" || is_shard => Some(Self::Environment),
-            (Self::Directory, _) => generation::number_of(Path::new(name)).map(|_| Self::Directory),
+            (Self::Directory, _) => number_of(Path::new(name)).map(|_| Self::Directory),
             (Self::Environment, "segments") => Some(Self::Segments),
             (Self::Environment, "compact.tmp") | (Self::Log, "format.tmp") => {
                 Some(Self::Environment)
@@ -127,4 +128,9 @@ pub(crate) fn is_number(text: &str, digits: usize) -> bool {
 pub(crate) fn number_after(prefix: &str, path: &Path) -> Option<u64> {
     let digits = path.file_name()?.to_str()?.strip_prefix(prefix)?;
     digits.parse().ok().filter(|_| !digits.starts_with(['0', '+']))
+}
+
+/// Returns the number in the name of a generation's folder.
+pub(super) fn number_of(path: &Path) -> Option<u64> {
+    number_after(GENERATION_PREFIX, path)
 }

@@ -23,7 +23,8 @@ fn value(text: &str, name: &str) -> Option<u64> {
     line.split_whitespace().next()?.parse().ok()
 }
 
-/// Bytes that this user can still write to the disk of `path`, which must exist.
+/// Returns the number of bytes that this user can still write to the disk that contains `path`,
+/// which must exist.
 pub fn free_disk_bytes(path: &Path) -> Result<u64, StorageError> {
     Ok(disk_space(path)?.free)
 }

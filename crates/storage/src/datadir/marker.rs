@@ -12,8 +12,8 @@ use std::{
 /// A marker file of a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MarkerFile {
-    /// Written before a command's first change, so that a repetition can finish the command, or
-    /// recognise that it has ended.
+    /// Describes an unfinished `recover` or `snapshot restore`. It is written before the command's
+    /// first change, so that a repetition can finish the command, or recognise that it has ended.
     Intent,
     /// Describes the backup that the chain was restored from.
     Restored,

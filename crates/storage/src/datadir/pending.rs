@@ -54,7 +54,7 @@ impl PendingFile {
         }
     }
 
-    /// As [`Self::create`], but fails if `path` exists.
+    /// Creates the temporary file beside `path`, and fails if `path` already exists.
     pub fn create_new(path: &Path) -> Result<Self, StorageError> {
         ensure_absent(path).map_err(|error| StorageError::io(path, error))?;
         Self::create(path)
@@ -89,13 +89,13 @@ impl PendingFile {
         &self.temporary
     }
 
-    /// Syncs the file and gives it its name, replacing a file of that name.
+    /// Syncs the temporary file and renames it to its final path, replacing any existing file.
     pub fn publish(self) -> Result<(), StorageError> {
         self.publish_with(|from, to| fs::rename(from, to))
     }
 
-    /// Syncs the file and gives it its name. Fails if another process has taken that name
-    /// meanwhile.
+    /// Syncs the temporary file and moves it to its final path. Fails if another process has
+    /// created that path meanwhile.
     pub fn publish_new(self) -> Result<(), StorageError> {
         self.publish_with(|from, to| match fs::hard_link(from, to) {
             Ok(()) => remove_file(from).map_err(io::Error::other),
@@ -105,7 +105,7 @@ impl PendingFile {
     }
 
     /// Deletes all temporary files of a process that is about to exit. No file is created or
-    /// published while the result exists.
+    /// published while the returned guard exists.
     pub fn discard_all() -> impl Sized {
         let mut temporaries = TEMPORARIES.lock();
         for temporary in temporaries.drain(..) {

@@ -14,8 +14,8 @@ pub fn remove_file(path: &Path) -> Result<(), StorageError> {
     }
 }
 
-/// Deletes the node's entries in a folder, and then the folder unless it has others. A link is
-/// removed without being followed.
+/// Deletes the node's entries in a folder, and then the folder itself unless it has other entries.
+/// A link is removed without being followed.
 pub(crate) fn remove_folder(path: &Path, layout: Layout) -> Result<(), StorageError> {
     if path.is_symlink() {
         return remove_file(path);

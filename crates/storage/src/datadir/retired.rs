@@ -1,5 +1,5 @@
-//! The folder `retired/`: databases that the node has set aside, and the files that transfers of
-//! earlier releases saved.
+//! The folder `retired/`: databases that the node has set aside, and the files that state transfers
+//! of earlier releases saved.
 //!
 //! A retired generation, `retired/chain-N/`, is a complete data directory. Data on another volume
 //! stays there, in a folder `retired-K` that the generation links to.
@@ -8,7 +8,7 @@
 //! therefore never finds another chain.
 
 use super::{
-    DataDir, DirLock, GENESIS, IDENTITY, Layout,
+    DESCRIPTION, DataDir, DirLock, GENESIS, IDENTITY, Layout,
     layout::{CHAIN_MARKERS, OwnEntry, number_after},
     list, read_if_there, remove_file, remove_folder, sync_dir, volumes, write_file,
 };
@@ -22,27 +22,24 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The file of a retired generation that holds its [`RetiredChain`]. It is written after all data
-/// has been moved.
-pub(crate) const DESCRIPTION: &str = "retired.json";
 /// The file of a data directory that holds the highest number of a retired generation, including
 /// removed ones.
 const LAST_RETIRED: &str = "LAST_RETIRED";
 const GENERATION_PREFIX: &str = "chain-";
 const VOLUME_PREFIX: &str = "retired-";
 
-/// An entry of the folder `retired/`.
+/// A database or file that the node has set aside in the folder `retired/`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Retired {
-    /// The name by which commands refer to it.
+    /// The name by which commands refer to this entry.
     pub name: String,
-    /// The folder or file.
+    /// The path of the retired folder or file.
     pub path: PathBuf,
-    /// The form in which the data is kept.
+    /// The form in which the retired data is stored.
     pub kind: RetiredKind,
 }
 
-/// The form of a [`Retired`] entry.
+/// The form in which retired data is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub enum RetiredKind {
@@ -60,7 +57,7 @@ pub enum RetiredKind {
 pub struct RetiredChain {
     /// The last block in the database. The log may hold later ones.
     pub block: u64,
-    /// The hash of that block.
+    /// The hash of the last block in the database.
     pub block_hash: B256,
     /// The reason why the node set the chain aside.
     pub reason: String,
@@ -121,7 +118,7 @@ impl Retired {
         Ok(!links(&self.path, Layout::Directory)?.is_empty())
     }
 
-    /// Returns the number of a generation.
+    /// Returns the number of a retired generation, or `None` if the entry is a file.
     fn number(&self) -> Option<u64> {
         number_after(GENERATION_PREFIX, &self.path)
     }
@@ -167,7 +164,8 @@ impl DataDir {
     pub(crate) fn has_issued(&self, name: &str) -> Result<bool, StorageError> {
         let number = number_after(GENERATION_PREFIX, Path::new(name));
         let last = self.last_retired_number()?;
-        Ok(number.is_some_and(|it| it <= last && name == format!("{GENERATION_PREFIX}{it}")))
+        Ok(number
+            .is_some_and(|issued| issued <= last && name == format!("{GENERATION_PREFIX}{issued}")))
     }
 
     fn last_retired_number(&self) -> Result<u64, StorageError> {
@@ -182,7 +180,7 @@ impl DataDir {
         write_file(&self.root.join(LAST_RETIRED), format!("{number}\n").as_bytes())
     }
 
-    /// Deletes an entry durably. An interrupted call can be repeated.
+    /// Durably deletes a retired generation or file. An interrupted call can be repeated.
     pub(crate) fn remove_retired(&self, entry: &Retired) -> Result<(), StorageError> {
         let Some(number) = entry.number() else {
             remove_file(&entry.path)?;
@@ -212,8 +210,8 @@ impl DataDir {
         recorded.or_else(|_| self.record_retired_number(number))
     }
 
-    /// Returns the lowest `K` that generation `number` may use on a volume. No other generation
-    /// links to it or to a higher one, not even with a dangling link.
+    /// Returns the lowest `K` for which generation `number` may create a folder `retired-K` on a
+    /// volume. No other generation links to it or to a higher one, not even with a dangling link.
     pub(crate) fn first_volume_number(&self, number: u64) -> Result<u64, StorageError> {
         let others = self.retired_links(|other| other != number)?;
         let targets = others.iter().filter_map(|link| link.read_link().ok());
@@ -232,7 +230,7 @@ impl DataDir {
         Ok(found)
     }
 
-    /// Returns the files by name, followed by the generations from oldest to newest.
+    /// Lists the retired data: first the files by name, then the generations from oldest to newest.
     pub(crate) fn retired(&self) -> Result<Vec<Retired>, StorageError> {
         let classify = |path: PathBuf| {
             let name = path.file_name()?.to_str()?.to_owned();
@@ -258,13 +256,13 @@ impl DataDir {
 }
 
 /// Moves a file, or the node's files in a folder, into `parent`, except those at the paths in
-/// `kept`. It only renames, and an interrupted call can be repeated. `first_number` is the result
-/// of [`DataDir::first_volume_number`].
+/// `excluded`. It only renames, and an interrupted call can be repeated. `first_number` is the
+/// result of [`DataDir::first_volume_number`].
 #[expect(clippy::disallowed_methods, reason = "the caller syncs each folder once")]
 pub(crate) fn move_into(
     entry: &OwnEntry,
     parent: &Path,
-    kept: &[PathBuf],
+    excluded: &[PathBuf],
     first_number: u64,
 ) -> Result<(), StorageError> {
     let from = &entry.path;
@@ -282,8 +280,8 @@ pub(crate) fn move_into(
         created.map_err(|error| StorageError::io(&to, error))?;
     }
     sync_dir(parent)?;
-    for inner in layout.entries(from)?.iter().filter(|inner| !kept.contains(&inner.path)) {
-        move_into(inner, &to, kept, first_number)?;
+    for inner in layout.entries(from)?.iter().filter(|inner| !excluded.contains(&inner.path)) {
+        move_into(inner, &to, excluded, first_number)?;
     }
     sync_dir(&to)?;
     sync_dir(from)
@@ -297,14 +295,16 @@ fn create_on_volume(
     parent: &Path,
     first_number: u64,
 ) -> Result<PathBuf, StorageError> {
-    let own = folder.path.canonicalize().map_err(|error| StorageError::io(&folder.path, error))?;
+    let canonical =
+        folder.path.canonicalize().map_err(|error| StorageError::io(&folder.path, error))?;
     let relative = folder.path_in(Path::new("../.."));
-    let is_same_volume =
-        |volume: PathBuf| own.starts_with(&volume) && volumes::can_rename(&own, &volume);
+    let is_same_volume = |volume: PathBuf| {
+        canonical.starts_with(&volume) && volumes::can_rename(&canonical, &volume)
+    };
     let volume = if parent.join(&relative).canonicalize().is_ok_and(is_same_volume) {
         relative
     } else {
-        own
+        canonical
     };
     let mut candidates =
         (first_number..=u64::MAX).map(|number| volume.join(format!("{VOLUME_PREFIX}{number}")));

@@ -14,8 +14,9 @@ const ALLOCATION_END: &str = "\n  }";
 
 /// Reads the rules from the two ends of a large file. A file in another layout is parsed whole.
 pub(super) fn read(file: File, state_root: B256) -> Result<ClusterGenesis, GenesisError> {
-    let short = without_allocation(&file);
-    match short.and_then(|text| ClusterGenesis::without_accounts(text.as_bytes(), state_root).ok())
+    let stripped = without_allocation(&file);
+    match stripped
+        .and_then(|text| ClusterGenesis::without_accounts(text.as_bytes(), state_root).ok())
     {
         Some(genesis) => Ok(genesis),
         None => ClusterGenesis::without_accounts(file, state_root),
@@ -55,7 +56,7 @@ mod tests {
         let genesis = ClusterGenesis::from_stored_json(text.as_bytes()).unwrap();
         let mut stored = Vec::new();
         genesis.write_json(&mut stored).unwrap();
-        // Whatever parsed the middle would fail.
+        // Corrupt the middle, so that parsing it would fail.
         let middle = stored.len() / 2;
         stored[middle..middle + 200].fill(b'"');
         let dir = tempfile::tempdir().unwrap();

@@ -41,8 +41,8 @@ pub(crate) fn replace(entry: &OwnEntry, parent: &Path) -> Result<(), StorageErro
     sync_dir(&to)
 }
 
-/// Renames a file, or copies it durably to another volume. The copy gets its name when it is
-/// complete.
+/// Renames a file, or copies it durably to another volume. The copy gets its final name only when
+/// it is complete.
 fn move_file(from: &Path, to: &Path) -> Result<(), StorageError> {
     match fs::rename(from, to) {
         Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {}

@@ -1,4 +1,4 @@
-//! The log after interrupted writes and damage.
+//! Tests of the Raft log after interrupted writes and damage.
 #![expect(clippy::disallowed_methods, reason = "these tests delete files to damage a directory")]
 
 use super::{
@@ -17,14 +17,14 @@ fn one_file(dir: &TempDir) -> Folder {
     Folder { file_bytes: FILE_BYTES, ..small_files(dir.path()) }
 }
 
-/// The entries of a log, or the first error of opening and reading it.
+/// Returns the entries of a log, or the first error of opening and reading it.
 fn entries(folder: &Folder) -> Result<Vec<LogRecord>, String> {
     let read = try_open(folder).and_then(|log| log.read(0..u64::MAX, usize::MAX));
     read.map_err(|error| error.to_string())
 }
 
-/// The file of a killed process that wrote entries 0 to 2 and then a frame of several sectors, and
-/// the offset of that frame.
+/// Returns the log file of a killed process that wrote entries 0 to 2 and then a frame of several
+/// sectors, and the offset of that frame.
 fn killed_after_a_long_frame(folder: &Folder) -> (Vec<u8>, usize) {
     let log = try_open(folder).unwrap();
     log.append(&records(0..3)).unwrap();
@@ -41,13 +41,14 @@ fn torn_final_write_is_truncated_and_the_log_stays_writable() {
     let (whole, start) = killed_after_a_long_frame(&folder);
     let cut = (start..whole.len()).step_by(7).map(|length| whole[..length].to_vec());
     // Any of the write's sectors may be the ones that never reached the disk.
-    let holed = (1..1 << whole.len().div_ceil(512)).map(|lost: u32| {
-        let is_lost = |at: usize| at >= start && lost >> (at / 512) & 1 == 1;
-        let bytes = whole.iter().enumerate().map(|(at, byte)| if is_lost(at) { 0 } else { *byte });
+    let with_lost_sectors = (1..1 << whole.len().div_ceil(512)).map(|lost: u32| {
+        let is_lost = |offset: usize| offset >= start && lost >> (offset / 512) & 1 == 1;
+        let bytes =
+            whole.iter().enumerate().map(|(offset, byte)| if is_lost(offset) { 0 } else { *byte });
         bytes.chain([0; 1000]).collect()
     });
     let garbage = [&whole[..start], b"what another file once held"].concat();
-    for (case, file) in cut.chain(holed).chain([garbage]).enumerate() {
+    for (case, file) in cut.chain(with_lost_sectors).chain([garbage]).enumerate() {
         fs::write(folder.file(1), file).unwrap();
         try_open(&folder).unwrap().append(&[record(3)]).unwrap();
         assert_eq!(entries(&folder), Ok(records(0..4)), "case {case}");
@@ -73,25 +74,25 @@ fn any_log_bit_flip_is_reported_or_harmless() {
     (0..12).for_each(|index| log.append(&[record(index)]).unwrap());
     let written = log.usage().1;
     drop(log);
-    let mut named = 0;
+    let mut reported_count = 0;
     for number in folder.numbers().unwrap() {
         let whole = fs::read(folder.file(number)).unwrap();
-        for at in 0..whole.len() {
+        for offset in 0..whole.len() {
             let mut flipped = whole.clone();
-            flipped[at] ^= 1 << (at % 8);
+            flipped[offset] ^= 1 << (offset % 8);
             fs::write(folder.file(number), flipped).unwrap();
             match entries(&folder) {
-                Ok(read) => assert_eq!(read, records(0..12), "file {number}, byte {at}"),
+                Ok(read) => assert_eq!(read, records(0..12), "file {number}, byte {offset}"),
                 Err(error) => {
                     assert!(error.contains(&format!("{number}.wal")), "{error}");
                     assert!(error.contains("empty this member's data directory"), "{error}");
-                    named += 1;
+                    reported_count += 1;
                 }
             }
         }
         fs::write(folder.file(number), whole).unwrap();
     }
-    assert_eq!(named, written, "all but the closing frame is protected");
+    assert_eq!(reported_count, written, "all but the closing frame is protected");
 }
 
 #[test]
@@ -122,17 +123,17 @@ fn missing_or_truncated_log_file_is_reported() {
 const CRASH: &str = "BLOCKRAFT_LOG_CRASH";
 
 /// In a process that [`kill_at`] has started, arms the crash point and returns the directory to
-/// work in. `None` in any other.
+/// work in. Returns `None` in any other process.
 pub(crate) fn crashing_child() -> Option<PathBuf> {
     let crash = env::var(CRASH).ok()?;
     let [point, hit, dir] = crash.splitn(3, ' ').collect::<Vec<_>>()[..] else { panic!("{crash}") };
-    let left = AtomicUsize::new(hit.parse().unwrap());
-    let die = move || {
-        if left.fetch_sub(1, Ordering::Relaxed) == 1 {
+    let hits_left = AtomicUsize::new(hit.parse().unwrap());
+    let abort_on_last_hit = move || {
+        if hits_left.fetch_sub(1, Ordering::Relaxed) == 1 {
             std::process::abort();
         }
     };
-    fail::cfg_callback(point, die).unwrap();
+    fail::cfg_callback(point, abort_on_last_hit).unwrap();
     Some(dir.into())
 }
 

@@ -1,7 +1,7 @@
 //! Saves the transactions of discarded log entries in the folder `evidence/`.
 //!
-//! Such entries are normally uncommitted. A member cannot know that, because its commit mark lags
-//! behind acknowledgements.
+//! Such entries are normally uncommitted. A member cannot know that, because its stored commit
+//! index lags behind acknowledgements.
 
 use super::RaftLog;
 use crate::{
@@ -16,9 +16,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The start of a file's name. An ascending number and `.txt` follow.
+/// The prefix of the names of files with discarded transactions. An ascending number and `.txt`
+/// follow.
 pub(crate) const LOG_TAIL_PREFIX: &str = "log-tail-";
-/// The least space that a file counts for. It bounds the number of files.
+/// The minimum size in bytes that an evidence file counts for. It bounds the number of files.
 const FILE_BYTES_MIN: u64 = 4096;
 
 impl RaftLog {
@@ -105,8 +106,8 @@ mod tests {
     fn log_tails_evict_only_the_oldest_log_tails() {
         let root = tempfile::tempdir().unwrap();
         let dir = DataDir::new(root.path());
-        let keep = |letters: &str| {
-            let lines = letters.chars().map(|it| it.to_string().repeat(4095) + "\n");
+        let save_and_list = |letters: &str| {
+            let lines = letters.chars().map(|letter| letter.to_string().repeat(4095) + "\n");
             save(&dir, lines, 3 * 4096).unwrap();
             let describe = |path: &PathBuf| {
                 let text = fs::read_to_string(path).unwrap();
@@ -125,7 +126,7 @@ mod tests {
             ("d", &["log-tail-2 c", "log-tail-3 d"]),
             ("efgh", &["log-tail-4 efg"]),
         ] {
-            assert_eq!(keep(letters), [expected, &["other-chain-1 x"][..]].concat());
+            assert_eq!(save_and_list(letters), [expected, &["other-chain-1 x"][..]].concat());
         }
     }
 }

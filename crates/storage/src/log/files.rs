@@ -11,7 +11,7 @@ use std::{
 
 /// The number of a new log's first file.
 pub(crate) const FIRST_FILE: u32 = 1;
-/// The size at which a file is sealed.
+/// The size in bytes at which a log file is sealed and the next one is started.
 pub(super) const FILE_BYTES: u64 = 16 << 20;
 /// The number of zero bytes that are preallocated after small frames. A flush within them changes
 /// neither the file's length nor its blocks, so it does not wait for the file system's journal.
@@ -22,27 +22,27 @@ const SMALL_FRAME_BYTES: u64 = 32 << 10;
 /// Zeros are written a page at a time. A longer write makes Linux cache the file in larger units,
 /// and each small frame would then dirty a whole unit.
 const PAGE_BYTES: u64 = 4096;
-/// The write buffer shrinks to this after a large frame.
+/// The capacity in bytes to which the write buffer shrinks after a large frame.
 const BUFFER_BYTES_KEPT: usize = 2 << 20;
 
 const EXTENSION: &str = "wal";
 
-/// The folder of the log.
+/// The folder that holds the Raft log's numbered files.
 #[derive(Clone, Debug)]
 pub(crate) struct Folder {
     pub(super) path: PathBuf,
     /// Whether writes are flushed to disk.
     pub(super) is_durable: bool,
-    /// [`FILE_BYTES`], or less in tests.
+    /// The size at which a file is sealed: [`FILE_BYTES`], or less in tests.
     pub(super) file_bytes: u64,
 }
 
-/// The writer of the last file.
+/// Appends frames to the last file of the Raft log.
 #[derive(Debug)]
 pub(crate) struct Appender {
     folder: Folder,
     file: File,
-    /// The place of the next frame.
+    /// The position at which the next frame is written.
     end: Place,
     /// The file's length. The bytes from `end` to this offset are preallocated zeros.
     room_end: u64,
@@ -56,7 +56,7 @@ impl Folder {
         self.path.join(format!("{number:010}.{EXTENSION}"))
     }
 
-    /// The numbers of the files, ascending.
+    /// Returns the numbers of the log's files in ascending order.
     pub(super) fn numbers(&self) -> Result<Vec<u32>, StorageError> {
         let number = |path: PathBuf| {
             let number = path.file_stem()?.to_str()?.parse().ok()?;
@@ -96,19 +96,21 @@ impl Appender {
     pub(crate) fn open(folder: Folder, end: Place, is_torn: bool) -> Result<Self, StorageError> {
         let file = folder.open(end.file)?;
         let path = folder.file(end.file);
-        let room_end = file.metadata().map_err(|error| StorageError::io(&path, error))?.len();
-        let mut appender = Self { folder, file, end, room_end, is_torn, buffer: Vec::new() };
+        let preallocated_end =
+            file.metadata().map_err(|error| StorageError::io(&path, error))?.len();
+        let mut appender =
+            Self { folder, file, end, room_end: preallocated_end, is_torn, buffer: Vec::new() };
         appender.cut_torn_write().map_err(|error| StorageError::io(&path, error))?;
         Ok(appender)
     }
 
-    /// The number of the file that is written.
+    /// Returns the number of the file that is being appended to.
     pub(super) fn file_number(&self) -> u32 {
         self.end.file
     }
 
-    /// Writes and flushes a frame, and returns the place of its first entry. After an error the log
-    /// is as it was, and the call may be repeated.
+    /// Writes and flushes a frame, and returns the position of its first entry. After an error the
+    /// log is unchanged, and the call may be repeated.
     pub(crate) fn append<'e>(
         &mut self,
         frame: &Frame,
@@ -134,7 +136,9 @@ impl Appender {
         fail::fail_point!("log-next-file-created");
         self.write(&Frame { action: Action::Seal, ..Frame::default() }, [].into_iter(), true)?;
         fail::fail_point!("log-file-sealed");
-        (self.file, self.end, self.room_end) = (next, Place { file: number, offset: 0 }, 0);
+        self.file = next;
+        self.end = Place { file: number, offset: 0 };
+        self.room_end = 0;
         Ok(())
     }
 
@@ -181,8 +185,8 @@ impl Appender {
     /// Preallocates zeros after the last frame. Errors are ignored, so that a full disk does not
     /// fail a frame that fits.
     fn make_room(&mut self) {
-        let goal = self.room_end.next_multiple_of(ROOM_BYTES).min(self.folder.file_bytes);
-        while self.room_end < goal {
+        let target_end = self.room_end.next_multiple_of(ROOM_BYTES).min(self.folder.file_bytes);
+        while self.room_end < target_end {
             let length = PAGE_BYTES - self.room_end % PAGE_BYTES;
             let zeros = &[0; PAGE_BYTES as usize][..length as usize];
             if self.file.write_all_at(zeros, self.room_end).is_err() {
@@ -203,7 +207,7 @@ impl Appender {
     }
 }
 
-/// The name of a log file in an error.
+/// Returns the description of a log file for an error message.
 pub(super) fn file_name(path: &Path) -> String {
     format!("log file {}", path.display())
 }

@@ -23,7 +23,7 @@ const DIRECTORY_FORMAT: u32 = 4;
 const FENCED_FORMAT: u32 = 5;
 
 const VERSION: &[u8] = b"version";
-/// The folder in which the new environment is made.
+/// The folder in which a new MDBX environment is built before it replaces the old one.
 const UNFINISHED: &str = "format.tmp";
 /// The address space, and so the largest size, of an environment that holds only the format.
 const FORMAT_MAP_BYTES: usize = 1 << 20;
@@ -38,14 +38,15 @@ pub(super) fn prepare(folder: &Folder, map_bytes_max: usize) -> Result<(), Stora
             datadir::remove_folder(&folder.path.join(UNFINISHED), datadir::Layout::Environment)
         }
         Some(got) => {
-            let place = folder.path.display().to_string();
-            Err(StorageError::Version { place, got, expected: DIRECTORY_FORMAT })
+            let location = folder.path.display().to_string();
+            Err(StorageError::Version { place: location, got, expected: DIRECTORY_FORMAT })
         }
         None => write_format(folder),
     }
 }
 
-/// Switches between [`DIRECTORY_FORMAT`] and [`FENCED_FORMAT`]. Any other format stays as it is.
+/// Switches between [`DIRECTORY_FORMAT`] and [`FENCED_FORMAT`], which earlier releases refuse to
+/// open. Any other format is left unchanged.
 pub(crate) fn set_fenced(
     path: &Path,
     options: StoreOptions,
@@ -59,8 +60,8 @@ pub(crate) fn set_fenced(
     }
 }
 
-/// Returns `None` for a new folder, and if an earlier release was killed while it made the
-/// environment.
+/// Reads the directory's format number. Returns `None` for a new folder, and if an earlier release
+/// was killed while it created the environment.
 fn read_version(folder: &Folder, map_bytes_max: usize) -> Result<Option<u32>, StorageError> {
     if !folder.path.join(DATA_FILE).exists() {
         return Ok(None);
@@ -86,10 +87,10 @@ pub(crate) fn write_format(folder: &Folder) -> Result<(), StorageError> {
 }
 
 fn write_version(folder: &Folder, version: u32) -> Result<(), StorageError> {
-    let unfinished = folder.path.join(UNFINISHED);
-    datadir::remove_folder(&unfinished, datadir::Layout::Environment)?;
+    let temporary = folder.path.join(UNFINISHED);
+    datadir::remove_folder(&temporary, datadir::Layout::Environment)?;
     {
-        let env = open_env(folder, &unfinished, FORMAT_MAP_BYTES)?;
+        let env = open_env(folder, &temporary, FORMAT_MAP_BYTES)?;
         let tx = env.write()?;
         tx.put(LOG_META, VERSION, &version.to_be_bytes())?;
         tx.commit()?;
@@ -97,11 +98,11 @@ fn write_version(folder: &Folder, version: u32) -> Result<(), StorageError> {
     // A command that runs as root must leave the file to the node's user, also on a linked volume.
     // Other users cannot change the owner, and need not.
     if let Ok(old) = folder.path.join(DATA_FILE).metadata() {
-        let _ = chown(unfinished.join(DATA_FILE), Some(old.uid()), Some(old.gid()));
+        let _ = chown(temporary.join(DATA_FILE), Some(old.uid()), Some(old.gid()));
     }
     fail::fail_point!("log-format-built");
-    datadir::rename(&unfinished.join(DATA_FILE), &folder.path.join(DATA_FILE))?;
+    datadir::rename(&temporary.join(DATA_FILE), &folder.path.join(DATA_FILE))?;
     fail::fail_point!("log-format-replaced");
-    datadir::remove_folder(&unfinished, datadir::Layout::Environment)?;
+    datadir::remove_folder(&temporary, datadir::Layout::Environment)?;
     datadir::sync_dir(folder.path.parent().unwrap_or(&folder.path))
 }

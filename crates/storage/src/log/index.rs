@@ -1,4 +1,4 @@
-//! The log's marks and the place of each entry, in memory.
+//! The in-memory index of the Raft log: its metadata and the file position of each entry.
 
 use super::frame::{Action, EntryInfo, Frame, Marks, Place};
 use crate::LogBounds;
@@ -13,19 +13,20 @@ pub(crate) struct Index {
     entries: VecDeque<Location>,
 }
 
-/// An entry in a file.
+/// The file position, length and checksum of a log entry.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Location {
     pub(super) place: Place,
     pub(super) info: EntryInfo,
-    /// Bytes of all entries up to and including this one, from an arbitrary origin.
+    /// The total size of all entries up to and including this one, counted from an arbitrary
+    /// origin.
     total: u64,
 }
 
 impl Index {
-    /// Applies a frame whose first entry lies at `place`. Its entries must follow the log: see
+    /// Applies a frame whose first entry is at `position`. Its entries must follow the log: see
     /// [`Self::next_index`].
-    pub(super) fn apply(&mut self, frame: Frame, mut place: Place) {
+    pub(super) fn apply(&mut self, frame: Frame, mut position: Place) {
         if frame.action == Action::Seal {
             return;
         }
@@ -41,13 +42,14 @@ impl Index {
             self.first = from;
         }
         for info in frame.entries {
-            let total = self.entries.back().map_or(0, |last| last.total) + u64::from(info.length);
-            self.entries.push_back(Location { place, info, total });
-            place.offset += u64::from(info.length);
+            let cumulative_bytes =
+                self.entries.back().map_or(0, |last| last.total) + u64::from(info.length);
+            self.entries.push_back(Location { place: position, info, total: cumulative_bytes });
+            position.offset += u64::from(info.length);
         }
     }
 
-    /// The indices of the entries.
+    /// Returns the range of the indices of the entries in the log.
     pub(super) fn range(&self) -> Range<u64> {
         self.first..self.first + self.entries.len() as u64
     }
@@ -66,7 +68,7 @@ impl Index {
         self.entries.get(usize::try_from(index.checked_sub(self.first)?).ok()?).copied()
     }
 
-    /// Bytes of all entries.
+    /// Returns the total size of all entries in bytes.
     pub(super) fn size_bytes(&self) -> u64 {
         let ends = self.entries.front().zip(self.entries.back());
         ends.map_or(0, |(first, last)| last.total - first.before())

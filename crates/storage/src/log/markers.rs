@@ -7,10 +7,10 @@ use super::RaftLog;
 use crate::{StorageError, datadir};
 use std::{fs, path::PathBuf};
 
-/// Exists while the member is in quarantine.
+/// The marker file that exists while the member is in quarantine.
 const QUARANTINE: &str = "QUARANTINE";
-/// Holds the index of a snapshot from the start of its installation until the log is purged up to
-/// it.
+/// The marker file that holds the index of a snapshot from the start of its installation until the
+/// log is purged up to it.
 const INSTALLING: &str = "INSTALLING";
 
 impl RaftLog {
@@ -24,7 +24,7 @@ impl RaftLog {
         datadir::sync_dir(&self.inner.folder.path)
     }
 
-    /// Returns the value last stored by [`Self::set_quarantined`].
+    /// Returns whether the member is in quarantine, as last stored by [`Self::set_quarantined`].
     pub fn is_quarantined(&self) -> bool {
         self.marker(QUARANTINE).exists()
     }

@@ -16,13 +16,14 @@ pub(super) struct PendingAppends {
     changed: Condvar,
 }
 
+/// The submitted entries and the condition of the log's writer.
 #[derive(Debug, Default)]
 struct State {
     /// The index after the last submitted entry.
     end: u64,
-    /// The last write found the disk full.
+    /// Whether the last write failed because the disk was full.
     is_full: bool,
-    /// The writer has stopped.
+    /// Whether the log's writer has stopped.
     is_abandoned: bool,
 }
 

@@ -25,8 +25,9 @@ const SECTOR_BYTES: u64 = 512;
 pub(crate) fn recover(folder: &Folder) -> Result<(Index, Appender), StorageError> {
     let numbers = folder.numbers()?;
     // Deletions are not flushed, so a purged file may be back beyond a gap.
-    let run = numbers.chunk_by(|number, next| number + 1 == *next).next_back().unwrap_or_default();
-    let (Some(&first), Some(&last)) = (run.first(), run.last()) else {
+    let contiguous =
+        numbers.chunk_by(|number, next| number + 1 == *next).next_back().unwrap_or_default();
+    let (Some(&first), Some(&last)) = (contiguous.first(), contiguous.last()) else {
         let start = Place { file: FIRST_FILE, offset: 0 };
         return Ok((Index::default(), Appender::open(folder.clone(), start, false)?));
     };
@@ -66,7 +67,7 @@ pub(crate) fn recover(folder: &Folder) -> Result<(Index, Appender), StorageError
     Ok((index, appender))
 }
 
-/// Reads the frames of one file.
+/// Reads the frames of one log file during log recovery.
 struct FileReader {
     path: PathBuf,
     file: BufReader<File>,
@@ -75,7 +76,7 @@ struct FileReader {
     end: Place,
 }
 
-/// A frame and the place of its entries.
+/// A frame that was read from a log file, with the positions of its first entry and of its end.
 struct Found {
     frame: Frame,
     entries: Place,
@@ -94,59 +95,64 @@ impl FileReader {
     /// Applies the file's complete frames to `index`. Returns whether the file is sealed.
     fn replay(&mut self, index: &mut Index) -> Result<bool, StorageError> {
         let mut next = self.read_frame(self.end).map_err(|error| self.io(error))?;
-        while let Some(found) = next {
-            if found.frame.action == Action::Seal {
+        while let Some(scanned) = next {
+            if scanned.frame.action == Action::Seal {
                 return Ok(true);
             }
-            next = self.read_frame(found.end).map_err(|error| self.io(error))?;
-            if next.is_none() && self.is_incomplete(&found).map_err(|error| self.io(error))? {
+            next = self.read_frame(scanned.end).map_err(|error| self.io(error))?;
+            if next.is_none() && self.is_incomplete(&scanned).map_err(|error| self.io(error))? {
                 break;
             }
-            if let (Action::WriteFrom(from), Some(last)) = (found.frame.action, index.bounds().last)
+            if let Action::WriteFrom(from) = scanned.frame.action
+                && let Some(last) = index.bounds().last
                 && from > last + 1
             {
                 return Err(self.damage());
             }
-            index.apply(found.frame, found.entries);
-            self.end = found.end;
+            index.apply(scanned.frame, scanned.entries);
+            self.end = scanned.end;
         }
         Ok(false)
     }
 
-    /// Reads the frame at `place`, the file's current position, and skips its entries.
-    fn read_frame(&mut self, place: Place) -> io::Result<Option<Found>> {
-        let Some(left) = self.length.checked_sub(place.offset + HEADER_BYTES as u64) else {
+    /// Reads the frame at `position`, which must be the reader's current position, and skips its
+    /// entries.
+    fn read_frame(&mut self, position: Place) -> io::Result<Option<Found>> {
+        let Some(bytes_left) = self.length.checked_sub(position.offset + HEADER_BYTES as u64)
+        else {
             return Ok(None);
         };
         let mut header = [0; HEADER_BYTES];
         self.file.read_exact(&mut header)?;
-        let header = Header::decode(&header).filter(|header| header.record_bytes as u64 <= left);
+        let header =
+            Header::decode(&header).filter(|header| header.record_bytes as u64 <= bytes_left);
         let Some(header) = header else { return Ok(None) };
         let mut record = vec![0; header.record_bytes];
         self.file.read_exact(&mut record)?;
-        let Some(frame) = Frame::decode(place, header, &record) else { return Ok(None) };
-        let offset = place.offset + (HEADER_BYTES + record.len()) as u64;
+        let Some(frame) = Frame::decode(position, header, &record) else { return Ok(None) };
+        let offset = position.offset + (HEADER_BYTES + record.len()) as u64;
         self.file.seek_relative(frame.entry_bytes().cast_signed())?;
-        let end = Place { offset: offset + frame.entry_bytes(), ..place };
-        Ok(Some(Found { frame, entries: Place { offset, ..place }, end }))
+        let end = Place { offset: offset + frame.entry_bytes(), ..position };
+        Ok(Some(Found { frame, entries: Place { offset, ..position }, end }))
     }
 
     /// Returns whether the last frame is torn: a part of its entries is missing, or reads as zeros
     /// up to a sector boundary. An invalid entry without such a part was written and damaged later;
     /// it is kept, and reading it fails.
-    fn is_incomplete(&self, found: &Found) -> io::Result<bool> {
-        let Action::WriteFrom(from) = found.frame.action else { return Ok(false) };
-        if found.end.offset > self.length {
+    fn is_incomplete(&self, scanned: &Found) -> io::Result<bool> {
+        let Action::WriteFrom(from) = scanned.frame.action else { return Ok(false) };
+        if scanned.end.offset > self.length {
             return Ok(true);
         }
-        let bytes = self.read(found.entries.offset, found.end.offset)?;
+        let bytes = self.read(scanned.entries.offset, scanned.end.offset)?;
         let mut rest = bytes.as_slice();
-        let is_intact = (from..).zip(&found.frame.entries).all(|(index, info)| {
+        let is_intact = (from..).zip(&scanned.frame.entries).all(|(index, info)| {
             let entry = rest.split_off(..info.length as usize);
             entry.is_some_and(|entry| entry_checksum(index, entry) == info.checksum)
         });
         // Entries that share a sector with the record were written with it.
-        let skipped = found.entries.offset.next_multiple_of(SECTOR_BYTES) - found.entries.offset;
+        let skipped =
+            scanned.entries.offset.next_multiple_of(SECTOR_BYTES) - scanned.entries.offset;
         let sectors = bytes.get(skipped as usize..).unwrap_or_default();
         Ok(!is_intact && sectors.chunks(SECTOR_BYTES as usize).any(is_zero))
     }
@@ -154,19 +160,20 @@ impl FileReader {
     /// Returns whether a partial write follows the last complete frame.
     ///
     /// # Errors
-    /// A later frame lies there, so the bytes before it are damaged.
+    /// Fails if a valid frame follows the invalid bytes, which are then damage and not a torn
+    /// write.
     fn has_torn_tail(&self) -> Result<bool, StorageError> {
         let tail = self.read(self.end.offset, self.length).map_err(|error| self.io(error))?;
         if is_zero(&tail) {
             return Ok(false);
         }
-        let frame_at = |at: usize| {
-            let (header, rest) = tail[at..].split_first_chunk()?;
+        let frame_at = |offset: usize| {
+            let (header, rest) = tail[offset..].split_first_chunk()?;
             let header = Header::decode(header)?;
-            let place = Place { offset: self.end.offset + at as u64, ..self.end };
-            Frame::decode(place, header, rest.get(..header.record_bytes)?)
+            let position = Place { offset: self.end.offset + offset as u64, ..self.end };
+            Frame::decode(position, header, rest.get(..header.record_bytes)?)
         };
-        if (1..tail.len()).any(|at| tail[at] == MAGIC[0] && frame_at(at).is_some()) {
+        if (1..tail.len()).any(|offset| tail[offset] == MAGIC[0] && frame_at(offset).is_some()) {
             Err(self.damage())
         } else {
             Ok(true)

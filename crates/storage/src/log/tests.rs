@@ -2,7 +2,7 @@ use super::*;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use tempfile::TempDir;
 
-/// A few frames fill a file.
+/// A file size that a few frames fill.
 const SMALL_FILE_BYTES: u64 = 200;
 
 pub(super) fn small_files(dir: &Path) -> Folder {
@@ -29,7 +29,7 @@ fn bounds(first: u64, last: u64) -> LogBounds {
     LogBounds { first: Some(first), last: Some(last) }
 }
 
-/// Bounds, entries, and vote, commit mark and purge mark.
+/// A log's bounds, its entries, and its vote, committed id and purged id.
 pub(super) type State = (LogBounds, Vec<LogRecord>, [Option<Vec<u8>>; 3]);
 
 pub(super) fn state(log: &RaftLog) -> State {
@@ -169,14 +169,14 @@ fn purge_deletes_whole_log_files() {
     log.purge_to(29, b"29").unwrap();
     assert!(folder.numbers().unwrap().starts_with(&before), "a purge waits for no deletion");
     log.remove_purged().unwrap();
-    let first_kept = log.inner.index.read().get(30).unwrap().place.file;
-    assert!(first_kept > 3);
-    assert_eq!(folder.numbers().unwrap()[0], first_kept);
+    let first_retained = log.inner.index.read().get(30).unwrap().place.file;
+    assert!(first_retained > 3);
+    assert_eq!(folder.numbers().unwrap()[0], first_retained);
     drop(log);
     // A deletion that a power loss has undone.
     fs::write(folder.file(1), b"purged").unwrap();
     assert_eq!(state(&open(&dir)).1, records(30..40));
-    assert_eq!(folder.numbers().unwrap()[0], first_kept);
+    assert_eq!(folder.numbers().unwrap()[0], first_retained);
 }
 
 #[test]

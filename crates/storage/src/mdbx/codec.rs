@@ -1,11 +1,11 @@
-//! Bytes of the state tables.
+//! The encoding of the keys and values of the state tables.
 
 use crate::StorageError;
 use alloy_primitives::{Address, B256, U256};
 use alloy_rlp::{Decodable, Encodable};
 use blockraft_primitives::{Account, AccountChange};
 
-/// Key of a slot: hashed address, hashed slot.
+/// Returns the table key of a storage slot: the hashed address, followed by the hashed slot.
 pub(crate) fn slot_key(address: &B256, slot: &B256) -> [u8; 64] {
     let mut key = [0; 64];
     key[..32].copy_from_slice(address.as_slice());
@@ -13,29 +13,29 @@ pub(crate) fn slot_key(address: &B256, slot: &B256) -> [u8; 64] {
     key
 }
 
-/// A record of `ACCOUNTS`, or of `STORAGE`.
+/// A decoded record of the flat state, from the table `ACCOUNTS` or `STORAGE`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FlatRecord<'a, Name, Value> {
     /// The preimage of the hashed key.
     pub(crate) name: Name,
     /// The stored value, which is empty or zero in a tombstone.
     pub(crate) value: Value,
-    /// At which blocks it changed: see `history_index.rs`.
+    /// The encoded list of the blocks at which the value changed. See `history_index.rs`.
     pub(crate) history_index: &'a [u8],
 }
 
-/// A record of `ACCOUNTS`.
+/// A decoded record of the table `ACCOUNTS`.
 pub(crate) type FlatAccount<'a> = FlatRecord<'a, Address, Option<Account>>;
-/// A record of `STORAGE`.
+/// A decoded record of the table `STORAGE`.
 pub(crate) type FlatSlot<'a> = FlatRecord<'a, U256, U256>;
 
-/// Adds a value of `ACCOUNTS` without the history index, which follows it.
+/// Appends the encoding of an `ACCOUNTS` value to `out`. The caller appends the history index.
 pub(crate) fn encode_account(address: &Address, account: Option<&Account>, out: &mut Vec<u8>) {
     out.extend_from_slice(address.as_slice());
     account.map_or(AccountChange::Deleted, |account| AccountChange::Set(*account)).encode(out);
 }
 
-/// Reads a value of `ACCOUNTS`.
+/// Decodes a value of the table `ACCOUNTS`.
 pub(crate) fn decode_account(bytes: &[u8]) -> Result<FlatAccount<'_>, StorageError> {
     let (address, mut rest) = bytes
         .split_at_checked(20)
@@ -51,14 +51,14 @@ pub(crate) fn decode_account(bytes: &[u8]) -> Result<FlatAccount<'_>, StorageErr
     Ok(FlatRecord { name: Address::from_slice(address), value, history_index: rest })
 }
 
-/// Adds an account as a reverse diff has it.
+/// Appends an account in the encoding of reverse diffs, in which a missing account has no bytes.
 pub(crate) fn encode_previous_account(account: Option<&Account>, out: &mut Vec<u8>) {
     if let Some(account) = account {
         AccountChange::Set(*account).encode(out);
     }
 }
 
-/// Reads [`encode_previous_account`] back.
+/// Decodes an account of a reverse diff, as written by [`encode_previous_account`].
 pub(crate) fn decode_previous_account(mut bytes: &[u8]) -> Result<Option<Account>, StorageError> {
     if bytes.is_empty() {
         return Ok(None);
@@ -70,7 +70,7 @@ pub(crate) fn decode_previous_account(mut bytes: &[u8]) -> Result<Option<Account
     }
 }
 
-/// Adds a value of `STORAGE` without the history index, which follows it.
+/// Appends the encoding of a `STORAGE` value to `out`. The caller appends the history index.
 pub(crate) fn encode_slot(slot: U256, value: U256, out: &mut Vec<u8>) {
     for number in [slot, value] {
         out.push(number.byte_len() as u8);
@@ -78,7 +78,7 @@ pub(crate) fn encode_slot(slot: U256, value: U256, out: &mut Vec<u8>) {
     }
 }
 
-/// Reads a value of `STORAGE`.
+/// Decodes a value of the table `STORAGE`.
 pub(crate) fn decode_slot(bytes: &[u8]) -> Result<FlatSlot<'_>, StorageError> {
     let take = |bytes: &mut &[u8]| {
         let (length, rest) = bytes.split_first()?;
@@ -88,24 +88,25 @@ pub(crate) fn decode_slot(bytes: &[u8]) -> Result<FlatSlot<'_>, StorageError> {
     };
     let mut rest = bytes;
     let parts = take(&mut rest).and_then(|slot| Some((slot, take(&mut rest)?)));
-    let (name, value) = parts.ok_or_else(|| corrupt_error("storage", "not a slot"))?;
-    Ok(FlatRecord { name, value, history_index: rest })
+    let (preimage, value) = parts.ok_or_else(|| corrupt_error("storage", "not a slot"))?;
+    Ok(FlatRecord { name: preimage, value, history_index: rest })
 }
 
-/// Adds a slot's value as a reverse diff has it.
+/// Appends a number in big-endian without leading zeros, which is how reverse diffs store a slot's
+/// value.
 pub(crate) fn put_trimmed(value: U256, out: &mut Vec<u8>) {
     out.extend_from_slice(&value.to_be_bytes::<32>()[32 - value.byte_len()..]);
 }
 
-/// Reads [`put_trimmed`] back.
+/// Decodes a slot's value of a reverse diff, as written by [`put_trimmed`].
 pub(crate) fn decode_previous_slot(bytes: &[u8]) -> Result<U256, StorageError> {
     number(bytes).ok_or_else(|| corrupt_error("reverse_diffs", "not a value"))
 }
 
-/// A big-endian `u64` of exactly eight bytes.
-pub(crate) fn decode_u64(place: &str, bytes: &[u8]) -> Result<u64, StorageError> {
+/// Decodes a big-endian `u64` from exactly eight bytes.
+pub(crate) fn decode_u64(location: &str, bytes: &[u8]) -> Result<u64, StorageError> {
     let bytes =
-        bytes.try_into().map_err(|_| corrupt_error(place, "not a number of eight bytes"))?;
+        bytes.try_into().map_err(|_| corrupt_error(location, "not a number of eight bytes"))?;
     Ok(u64::from_be_bytes(bytes))
 }
 
@@ -113,8 +114,8 @@ fn number(bytes: &[u8]) -> Option<U256> {
     U256::try_from_be_slice(bytes)
 }
 
-fn corrupt_error(place: &str, problem: &str) -> StorageError {
-    StorageError::corrupt(place, problem)
+fn corrupt_error(location: &str, problem: &str) -> StorageError {
+    StorageError::corrupt(location, problem)
 }
 
 #[cfg(test)]
@@ -148,18 +149,18 @@ mod tests {
         assert_eq!(added(|out| encode_previous_account(None, out)), Vec::<u8>::new());
         assert_eq!(decode_previous_account(&[]).unwrap(), None);
 
-        for (name, value, expected) in [
+        for (preimage, value, expected) in [
             (U256::ZERO, U256::from(1), "000101"),
             (U256::from(0x1234), U256::from(0x5678), "021234025678"),
             (U256::from(7), U256::ZERO, "010700"),
             (U256::MAX, U256::MAX, &format!("20{0}20{0}", "ff".repeat(32))),
         ] {
-            let mut bytes = added(|out| encode_slot(name, value, out));
+            let mut bytes = added(|out| encode_slot(preimage, value, out));
             assert_eq!(hex::encode(&bytes), expected);
             bytes.push(7);
             assert_eq!(
                 decode_slot(&bytes).unwrap(),
-                FlatRecord { name, value, history_index: &[7][..] }
+                FlatRecord { name: preimage, value, history_index: &[7][..] }
             );
             let bytes = added(|out| put_trimmed(value, out));
             assert_eq!(decode_previous_slot(&bytes).unwrap(), value);

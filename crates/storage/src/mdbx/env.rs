@@ -5,7 +5,7 @@
 //! much as a lookup; an MDBX commit of this process empties the pool, so none pins old pages for
 //! long.
 
-use super::meta_pages::distrust_unsynced_commits;
+use super::{PAGE_BYTES, meta_pages::distrust_unsynced_commits};
 use crate::{
     StorageError,
     datadir::{
@@ -33,31 +33,31 @@ use std::{
 
 /// Maximum key length. MDBX allows 2022 bytes at this page size, but all keys here are far shorter.
 const KEY_BYTES_MAX: usize = 512;
-/// MDBX would take 2 GiB; a larger value than this is a fault of ours.
+/// Maximum value length. MDBX allows 2 GiB, but a value above this limit indicates a bug.
 const VALUE_BYTES_MAX: usize = 1 << 30;
-/// Fixed, so that a directory can move between machines.
-pub(super) const PAGE_BYTES: usize = 4096;
-/// Bytes by which a file grows.
+/// The number of bytes by which MDBX grows a data file.
 const GROWTH_BYTES: isize = 16 << 20;
-/// More readers at once than any configuration has threads.
+/// Maximum number of concurrent read transactions. It exceeds the thread count of any
+/// configuration.
 const READERS_MAX: u64 = 2048;
 /// The file in which MDBX lists readers. It is written through a memory map.
 const LOCK_FILE: &str = "mdbx.lck";
-/// No smaller than MDBX makes that file for [`READERS_MAX`] readers.
+/// The preallocated size of the lock file. It is at least what MDBX needs for [`READERS_MAX`]
+/// readers.
 const LOCK_FILE_BYTES: u64 = 256 << 10;
-/// Changed pages that a write transaction keeps in memory; beyond that, half of them go to the
-/// file. MDBX would allow a twentieth of the machine's memory, whatever a container's limit is.
-/// Keys are written in order, so a page that has gone is seldom changed again.
+/// Maximum number of dirty pages that a write transaction keeps in memory. Beyond that, half of
+/// them are spilled to the file. MDBX would allow a twentieth of the machine's memory, whatever a
+/// container's limit is. Keys are written in order, so a spilled page is seldom changed again.
 const DIRTY_PAGES_MAX: u64 = 2048;
-/// Idle read transactions kept.
+/// Maximum number of idle read transactions in the pool.
 const IDLE_READERS_MAX: usize = 64;
 /// The handle of MDBX's main table, which has a record for each named table.
 const MAIN_TABLE: u32 = 1;
 
-/// A key and value as MDBX holds them.
+/// The raw key and value of a record in an MDBX table.
 pub(crate) type Record<'tx> = (Cow<'tx, [u8]>, Cow<'tx, [u8]>);
 
-/// An open environment.
+/// An open MDBX environment with its tables.
 pub(crate) struct Env {
     path: PathBuf,
     databases: Vec<Database>,
@@ -75,20 +75,23 @@ pub(crate) struct Env {
     file: OnceLock<Option<fs::File>>,
 }
 
+/// The idle read transactions of an environment.
 #[derive(Default)]
 struct Readers {
-    /// Counts MDBX commits; a transaction begun under an older count is not pooled.
+    /// The number of MDBX commits so far. A transaction that started before the last one is not
+    /// returned to the pool.
     epoch: u64,
     idle: Vec<Reader>,
 }
 
+/// A reusable read transaction, with the epoch of the pool in which it started.
 struct Reader {
     tx: TxUnsync<Ro>,
     epoch: u64,
     note: Cell<Option<(u64, u64)>>,
 }
 
-/// A transaction: one consistent view of an environment.
+/// An MDBX transaction that holds the environment's write lock.
 pub(crate) struct Tx<'e, K: TransactionKind<Access = PtrUnsync>> {
     env: &'e Env,
     tx: TxUnsync<K>,
@@ -96,18 +99,18 @@ pub(crate) struct Tx<'e, K: TransactionKind<Access = PtrUnsync>> {
     _writer: MutexGuard<'e, ()>,
 }
 
-/// A read transaction on loan from the pool.
+/// An MDBX read transaction, which returns to the environment's pool when it is dropped.
 pub(crate) struct ReadTx<'e> {
     env: &'e Env,
     reader: Option<Reader>,
 }
 
-/// The size of a table.
+/// The number of records and the size of an MDBX table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TableSize {
-    /// Records.
+    /// The number of records in the table.
     pub(crate) entries: u64,
-    /// Bytes of its pages.
+    /// The total size of the table's pages in bytes.
     pub(crate) bytes: u64,
 }
 
@@ -136,8 +139,8 @@ impl Env {
         let databases = tables
             .iter()
             .enumerate()
-            .map(|(slot, table)| {
-                assert_eq!(slot, table.slot, "table {} is listed in its slot", table.name);
+            .map(|(index, table)| {
+                assert_eq!(index, table.slot, "table {} is listed in its slot", table.name);
                 tx.create_db(Some(table.name), DatabaseFlags::empty()).map_err(error)
             })
             .collect::<Result<_, _>>()?;
@@ -162,25 +165,24 @@ impl Env {
     /// Begins a read transaction, or takes an idle one that sees the newest data.
     pub(crate) fn read(&self) -> Result<ReadTx<'_>, StorageError> {
         let epoch = {
-            let mut readers = self.readers.lock();
-            if let Some(reader) = readers.idle.pop() {
+            let mut pool = self.readers.lock();
+            if let Some(reader) = pool.idle.pop() {
                 return Ok(ReadTx { env: self, reader: Some(reader) });
             }
-            readers.epoch
+            pool.epoch
         };
         let tx = self.environment.begin_ro_unsync().map_err(|e| self.error("begin read", e))?;
         Ok(ReadTx { env: self, reader: Some(Reader { tx, epoch, note: Cell::new(None) }) })
     }
 
-    /// Begins the write transaction; waits for another one to end.
+    /// Begins a write transaction, after waiting for the current one to end.
     pub(crate) fn write(&self) -> Result<WriteTx<'_>, StorageError> {
         let writer = self.writer.lock();
         let tx = self.environment.begin_rw_unsync().map_err(|e| self.error("begin write", e))?;
         Ok(Tx { env: self, tx, _writer: writer })
     }
 
-    /// Flushes everything MDBX committed to disk, unless the environment need not outlive its
-    /// machine.
+    /// Flushes all MDBX commits to disk, unless the environment was opened as non-durable.
     pub(crate) fn sync(&self) -> Result<(), StorageError> {
         if self.sync == SyncMode::UtterlyNoSync {
             return Ok(());
@@ -214,7 +216,7 @@ impl fmt::Debug for Env {
 }
 
 impl ReadTx<'_> {
-    /// The value under a key.
+    /// Returns the value of a key in a table.
     pub(crate) fn get(
         &self,
         table: Table,
@@ -228,7 +230,7 @@ impl ReadTx<'_> {
         cursor(self.env, &self.reader().tx, table)
     }
 
-    /// The size of a table.
+    /// Returns the number of records and the size of a table.
     pub(crate) fn table_size(&self, table: Table) -> Result<TableSize, StorageError> {
         let stat = self.reader().tx.db_stat(&self.env.database(table));
         let stat = stat.map_err(|e| self.env.error("stat", e))?;
@@ -236,18 +238,18 @@ impl ReadTx<'_> {
         Ok(TableSize { entries: stat.entries() as u64, bytes: (pages * PAGE_BYTES) as u64 })
     }
 
-    /// Two numbers that the environment's owner derives from this view of the data, remembered as
-    /// long as the transaction is reused.
+    /// Returns the two numbers that `derive` computes from this snapshot. The result is cached for
+    /// as long as the pool reuses the transaction.
     pub(crate) fn note(
         &self,
         derive: impl FnOnce(&Self) -> Result<(u64, u64), StorageError>,
     ) -> Result<(u64, u64), StorageError> {
-        if let Some(note) = self.reader().note.get() {
-            return Ok(note);
+        if let Some(memoized) = self.reader().note.get() {
+            return Ok(memoized);
         }
-        let note = derive(self)?;
-        self.reader().note.set(Some(note));
-        Ok(note)
+        let memoized = derive(self)?;
+        self.reader().note.set(Some(memoized));
+        Ok(memoized)
     }
 
     /// Returns MDBX's own record of a table's B-tree in this snapshot.
@@ -273,19 +275,19 @@ impl ReadTx<'_> {
 impl Drop for ReadTx<'_> {
     fn drop(&mut self) {
         let Some(reader) = self.reader.take() else { return };
-        let mut readers = self.env.readers.lock();
-        if reader.epoch == readers.epoch && readers.idle.len() < IDLE_READERS_MAX {
-            readers.idle.push(reader);
+        let mut pool = self.env.readers.lock();
+        if reader.epoch == pool.epoch && pool.idle.len() < IDLE_READERS_MAX {
+            pool.idle.push(reader);
         } else {
             // MDBX ends the transaction; the lock need not wait for that.
-            drop(readers);
+            drop(pool);
             drop(reader);
         }
     }
 }
 
 impl Tx<'_, Rw> {
-    /// The value under a key.
+    /// Returns the value of a key in a table.
     pub(crate) fn get(
         &self,
         table: Table,
@@ -299,7 +301,7 @@ impl Tx<'_, Rw> {
         cursor(self.env, &self.tx, table)
     }
 
-    /// Puts a value.
+    /// Inserts or replaces the value of a key in a table.
     pub(crate) fn put(&self, table: Table, key: &[u8], value: &[u8]) -> Result<(), StorageError> {
         check(table, key, value)?;
         self.tx
@@ -307,20 +309,21 @@ impl Tx<'_, Rw> {
             .map_err(|e| self.env.error("put", e))
     }
 
-    /// Deletes a key; `false` when it was not there.
+    /// Deletes a key from a table, and returns whether it existed.
     pub(crate) fn delete(&self, table: Table, key: &[u8]) -> Result<bool, StorageError> {
         check(table, key, &[])?;
         self.tx.del(self.env.database(table), key, None).map_err(|e| self.env.error("delete", e))
     }
 
-    /// Makes it all visible, and durable in a durable environment.
+    /// Commits the transaction. Its writes become visible, and durable if the environment is
+    /// durable.
     pub(crate) fn commit(self) -> Result<(), StorageError> {
         let env = self.env;
         self.tx.commit().map_err(|e| env.error("commit", e))?;
         let idle = {
-            let mut readers = env.readers.lock();
-            readers.epoch += 1;
-            std::mem::take(&mut readers.idle)
+            let mut pool = env.readers.lock();
+            pool.epoch += 1;
+            std::mem::take(&mut pool.idle)
         };
         drop(idle);
         Ok(())
@@ -346,7 +349,8 @@ fn cursor<'tx, K: TransactionKind<Access = PtrUnsync>>(
     Ok(TableCursor { env, table, cursor })
 }
 
-/// A cursor. Nearby keys are found without a walk from the root, so sorted work is cheap work.
+/// A cursor over an MDBX table. It finds nearby keys without descending from the root, so access in
+/// key order is cheap.
 pub(crate) struct TableCursor<'tx, K: TransactionKind> {
     env: &'tx Env,
     table: Table,
@@ -354,13 +358,13 @@ pub(crate) struct TableCursor<'tx, K: TransactionKind> {
 }
 
 impl<'tx, K: TransactionKind> TableCursor<'tx, K> {
-    /// The value under exactly this key.
+    /// Moves to exactly this key and returns its value.
     pub(crate) fn get(&mut self, key: &[u8]) -> Result<Option<Cow<'tx, [u8]>>, StorageError> {
         check(self.table, key, &[])?;
         self.cursor.set(key).map_err(|e| self.env.read_error("get", e))
     }
 
-    /// The first record at or after this key.
+    /// Moves to the first record at or after this key and returns it.
     pub(crate) fn seek(&mut self, key: &[u8]) -> Result<Option<Record<'tx>>, StorageError> {
         check(self.table, key, &[])?;
         self.cursor.set_range(key).map_err(|e| self.env.read_error("seek", e))
@@ -376,25 +380,25 @@ impl<'tx, K: TransactionKind> TableCursor<'tx, K> {
         self.cursor.last().map_err(|e| self.env.read_error("last", e))
     }
 
-    /// The record before the one that the cursor is at.
+    /// Moves to the previous record and returns it.
     pub(crate) fn previous(&mut self) -> Result<Option<Record<'tx>>, StorageError> {
         self.cursor.prev().map_err(|e| self.env.read_error("previous", e))
     }
 
-    /// The record after the one that the cursor is at.
+    /// Moves to the next record and returns it.
     pub(crate) fn next(&mut self) -> Result<Option<Record<'tx>>, StorageError> {
         self.cursor.next().map_err(|e| self.env.read_error("next", e))
     }
 }
 
 impl TableCursor<'_, Rw> {
-    /// Puts a value.
+    /// Inserts or replaces the value of a key.
     pub(crate) fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), StorageError> {
         check(self.table, key, value)?;
         self.cursor.put(key, value, WriteFlags::UPSERT).map_err(|e| self.env.error("put", e))
     }
 
-    /// Replaces the value of the record that the cursor is at, whose key this is.
+    /// Replaces the value of the record at the cursor. `key` must be that record's key.
     pub(crate) fn put_here(&mut self, key: &[u8], value: &[u8]) -> Result<(), StorageError> {
         check(self.table, key, value)?;
         self.cursor.put(key, value, WriteFlags::CURRENT).map_err(|e| self.env.error("put", e))
@@ -405,13 +409,13 @@ impl TableCursor<'_, Rw> {
         self.cursor.del().map_err(|e| self.env.error("delete", e))
     }
 
-    /// Puts a value behind all others of the table; the key must be the highest.
+    /// Appends a record at the end of the table. Its key must be higher than all existing keys.
     pub(crate) fn append(&mut self, key: &[u8], value: &[u8]) -> Result<(), StorageError> {
         check(self.table, key, value)?;
         self.cursor.append(key, value).map_err(|e| self.env.error("append", e))
     }
 
-    /// Deletes a key; `false` when it was not there.
+    /// Deletes a key, and returns whether it existed.
     pub(crate) fn delete(&mut self, key: &[u8]) -> Result<bool, StorageError> {
         check(self.table, key, &[])?;
         let found: Option<()> =
@@ -424,12 +428,13 @@ impl TableCursor<'_, Rw> {
     }
 }
 
-/// The address space for an environment on a disk of this size.
+/// Returns the size of the memory map for an environment on a disk of this size.
 fn map_bytes(disk_bytes: u64) -> usize {
     usize::try_from(disk_bytes).unwrap_or(usize::MAX).max(MDBX_MAP_BYTES_MIN)
 }
 
-/// Opens an environment with so much address space, or less where the process does not get it.
+/// Opens an environment with a memory map of `map_bytes`, or with a smaller one if the process
+/// cannot get that much address space.
 fn open_mapped(
     path: &Path,
     table_count: usize,
@@ -459,8 +464,8 @@ fn open_mapped(
         Err(MdbxError::Other(NO_MEMORY) | MdbxError::TooLarge)
             if map_bytes > MDBX_MAP_BYTES_MIN =>
         {
-            let less = (map_bytes / 2 / PAGE_BYTES * PAGE_BYTES).max(MDBX_MAP_BYTES_MIN);
-            open_mapped(path, table_count, sync, less)
+            let smaller_bytes = (map_bytes / 2 / PAGE_BYTES * PAGE_BYTES).max(MDBX_MAP_BYTES_MIN);
+            open_mapped(path, table_count, sync, smaller_bytes)
         }
         opened => opened,
     }
@@ -478,14 +483,16 @@ fn check(table: Table, key: &[u8], value: &[u8]) -> Result<(), StorageError> {
     Ok(())
 }
 
-/// `ENOMEM`, as MDBX hands it through.
+/// The error code for a lack of memory. MDBX passes the operating system's codes through.
 const NO_MEMORY: i32 = 12;
-/// `ENOSPC` and `EDQUOT`, as MDBX hands them through.
+/// The error code for a full disk.
 const NO_SPACE: i32 = 28;
+/// The error code for an exceeded disk quota.
 const QUOTA_EXCEEDED: i32 = 122;
-/// `EIO`. MDBX also reports it for a write of several pages of which the disk took only some.
+/// The error code for a failed I/O operation. MDBX also reports it for a write of several pages of
+/// which the disk took only some.
 const IO_ERROR: i32 = 5;
-/// `EACCES`.
+/// The error code for a missing permission.
 const ACCESS_DENIED: i32 = 13;
 
 fn mdbx_error(path: &Path, action: &'static str, source: MdbxError) -> StorageError {
@@ -500,11 +507,11 @@ fn mdbx_error(path: &Path, action: &'static str, source: MdbxError) -> StorageEr
         MdbxError::Invalid | MdbxError::Corrupted | MdbxError::PageNotFound => {
             StorageError::corrupt(path.display().to_string(), source.to_string())
         }
-        // The binding calls `EACCES` a read-only environment. It is no damage.
+        // The binding describes `EACCES` as a read-only environment. It does not indicate damage.
         MdbxError::Access => {
             StorageError::Io { path, source: std::io::Error::from_raw_os_error(ACCESS_DENIED) }
         }
-        // The system's own errors have words, which the binding drops.
+        // Operating system errors have descriptions, which the binding drops.
         MdbxError::Other(code @ 1..) => {
             StorageError::Io { path, source: std::io::Error::from_raw_os_error(code) }
         }
@@ -553,7 +560,7 @@ mod tests {
         let env = env.unwrap();
         let table = LOG_TABLES[0];
         let count = 8 * DIRTY_PAGES_MAX;
-        // The first is larger than all pages that may stay.
+        // The first value alone exceeds the limit of dirty pages.
         let len = |key| if key == 0 { 2 * DIRTY_PAGES_MAX as usize * PAGE_BYTES } else { 1_500 };
         let write = |round: u8| {
             let tx = env.write().unwrap();

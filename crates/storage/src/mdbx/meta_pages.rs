@@ -4,14 +4,15 @@
 //! that the page cache has kept them. A volume that drops out and returns loses them without a
 //! reboot. The binding has no option for this, so the boot ids in the file are cleared instead.
 
-use super::env::PAGE_BYTES;
+use super::PAGE_BYTES;
 use std::{fs::File, io, os::unix::fs::FileExt, path::Path};
 
 /// The number of meta pages at the start of a file.
 const META_PAGE_COUNT: usize = 3;
 /// Identifies MDBX and version 3 of its file format, which the offsets below belong to.
 const MAGIC_AND_VERSION: u64 = 0x5965_9dbd_ef4c_1103;
-/// Offsets of fields of `meta_t`, including the page header.
+/// The offset of the magic number in MDBX's `meta_t`. This offset and the following ones include
+/// the page header.
 const MAGIC_OFFSET: usize = 20;
 const TXN_ID_OFFSET: usize = 28;
 const SIGN_OFFSET: usize = 188;

@@ -1,4 +1,4 @@
-//! A bare table, against which the cost of keeping state is measured.
+//! Bare MDBX tables, which benchmarks use as the baseline for the cost of storing state.
 
 use crate::{StorageError, mdbx::env::Env, tables::Table};
 use signet_libmdbx::SyncMode;
@@ -7,21 +7,22 @@ use std::path::Path;
 const ACCOUNTS: Table = Table { name: "accounts", slot: 0 };
 const STORAGE: Table = Table { name: "storage", slot: 1 };
 
-/// Two tables in one environment that is opened as a state shard is: no history, no markers, no
-/// chain.
+/// An account table and a storage table without history, markers or chain, as a baseline for
+/// benchmarks. Their environment has the settings of a state shard.
 #[derive(Debug)]
 pub struct PlainTables {
     env: Env,
 }
 
 impl PlainTables {
-    /// Opens or makes an environment of its own.
+    /// Opens the tables in a separate MDBX environment at `path`, and creates it if it is missing.
     pub fn open(path: &Path, map_bytes_max: usize) -> Result<Self, StorageError> {
         let env = Env::open(path, &[ACCOUNTS, STORAGE], SyncMode::SafeNoSync, map_bytes_max)?;
         Ok(Self { env })
     }
 
-    /// Puts records, each list in the order of its keys, in one MDBX transaction, and syncs.
+    /// Writes accounts and slots in one MDBX transaction, and syncs it. Each list must be sorted by
+    /// key.
     pub fn upsert<K: AsRef<[u8]>, L: AsRef<[u8]>, V: AsRef<[u8]>>(
         &self,
         accounts: &[(K, V)],
@@ -38,7 +39,7 @@ impl PlainTables {
         self.env.sync()
     }
 
-    /// The value of a key of the first table.
+    /// Returns the value of a key in the account table.
     pub fn read(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
         let tx = self.env.read()?;
         Ok(tx.get(ACCOUNTS, key)?.map(|value| value.to_vec()))

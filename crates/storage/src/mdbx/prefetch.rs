@@ -5,28 +5,31 @@
 //! leaves, and requests many leaves at once in file order. The requests are hints: an error or a
 //! malformed page only ends the read-ahead.
 
-use super::env::{PAGE_BYTES, ReadTx, Record, TableCursor};
+use super::{
+    PAGE_BYTES,
+    env::{ReadTx, Record, TableCursor},
+};
 use crate::{StorageError, memory_limit_bytes, tables::Table};
 use parking_lot::Mutex;
 use signet_libmdbx::Ro;
 use std::{collections::BTreeMap, fs::File, ops::Bound, os::unix::fs::FileExt};
 
-/// Pages in a window of a throttled walk (512 KiB).
+/// The number of pages in a read-ahead window of a throttled scan (512 KiB).
 const WINDOW_PAGES_MIN: usize = 128;
-/// Pages in a window of a walk at full speed (64 MiB).
+/// The maximum number of pages in a read-ahead window of a scan at full speed (64 MiB).
 const WINDOW_PAGES_MAX: usize = 16_384;
-/// A window takes at most the available memory divided by this.
+/// The divisor of the available memory that gives the maximum size of a read-ahead window.
 const MEMORY_DIVISOR: u64 = 256;
-/// Windows that [`Prefetcher::load`] requests.
+/// The maximum number of windows that [`Prefetcher::load`] requests.
 const LOADED_WINDOWS_MAX: usize = 16;
-/// Pages in one request. The kernel cuts longer requests to the read-ahead size of the device, 128
-/// KiB by default.
+/// The maximum number of pages in one read-ahead request. The kernel cuts longer requests to the
+/// read-ahead size of the device, 128 KiB by default.
 const REQUEST_PAGES_MAX: u32 = 32;
-/// Unneeded pages that are read to join two requests.
+/// The maximum number of unneeded pages that are read in order to join two requests.
 const GAP_PAGES_MAX: u32 = 2;
-/// Bytes of MDBX's page header, which the offsets of the page's nodes follow.
+/// The size of MDBX's page header in bytes. The offsets of the page's nodes follow it.
 const PAGE_HEADER_BYTES: usize = 20;
-/// The type of a branch page in that header.
+/// The page type that marks a branch page in MDBX's page header.
 const BRANCH_PAGE: usize = 1;
 
 /// The exclusive end of a range of keys; `None` at the end of a table.
@@ -34,12 +37,12 @@ type End = Option<Vec<u8>>;
 /// The ranges of a table that were requested, by their first key.
 type Windows = BTreeMap<Vec<u8>, End>;
 
-/// Requests the pages of one pass over the tables, a window at a time. Each window is requested
-/// once, even if the pass spans several transactions and threads.
+/// Prefetches MDBX pages into the page cache during one pass over the tables, a window of keys at a
+/// time. Each window is requested once, even if the pass spans several transactions and threads.
 #[derive(Debug)]
 pub struct Prefetcher {
     window_pages: usize,
-    /// By environment and table.
+    /// The key ranges that were requested, by environment and table.
     windows: Mutex<BTreeMap<(usize, usize), Windows>>,
 }
 
@@ -62,7 +65,7 @@ impl Prefetcher {
         Self { window_pages, windows: Mutex::default() }
     }
 
-    /// Starts another pass.
+    /// Starts another pass, in which all windows are requested again.
     pub(crate) fn restart(&self) {
         self.windows.lock().clear();
     }
@@ -139,8 +142,8 @@ pub(crate) fn request(tx: &ReadTx<'_>, table: Table, keys: &[&[u8]], following: 
     request_leaves(tx, table, keys, following)?.pop()?.1
 }
 
-/// Descends a level at a time, so that branch pages are requested together too. Returns the leaves
-/// with the ends of their keys.
+/// Requests the leaves for `keys`, and returns each leaf's page number and the end of its key
+/// range. It descends one level at a time, so that branch pages are requested together too.
 fn request_leaves(
     tx: &ReadTx<'_>,
     table: Table,
@@ -214,7 +217,7 @@ fn request_pages(file: &File, mut pages: Vec<u32>) {
     }
 }
 
-/// Asks the kernel to read a range of a file into the page cache, without waiting for it.
+/// Advises the kernel to read a range of a file into the page cache, without waiting for it.
 #[cfg(all(target_os = "linux", not(portable)))]
 fn will_need(file: &File, offset: i64, len: i64) {
     use nix::fcntl::{PosixFadviseAdvice::POSIX_FADV_WILLNEED, posix_fadvise};
@@ -222,7 +225,7 @@ fn will_need(file: &File, offset: i64, len: i64) {
     let _ = posix_fadvise(file, offset, len, POSIX_FADV_WILLNEED);
 }
 
-/// Other systems read each page when it is needed.
+/// Does nothing: other systems read each page when it is needed.
 #[cfg(not(all(target_os = "linux", not(portable))))]
 fn will_need(_file: &File, _offset: i64, _len: i64) {}
 
@@ -230,12 +233,12 @@ fn is_below(key: &[u8], end: Option<&[u8]>) -> bool {
     end.is_none_or(|end| key < end)
 }
 
-fn read_u16(bytes: &[u8], at: usize) -> Option<usize> {
-    Some(u16::from_le_bytes(*bytes.get(at..)?.first_chunk()?).into())
+fn read_u16(bytes: &[u8], offset: usize) -> Option<usize> {
+    Some(u16::from_le_bytes(*bytes.get(offset..)?.first_chunk()?).into())
 }
 
-fn read_u32(bytes: &[u8], at: usize) -> Option<u32> {
-    Some(u32::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
+fn read_u32(bytes: &[u8], offset: usize) -> Option<u32> {
+    Some(u32::from_le_bytes(*bytes.get(offset..)?.first_chunk()?))
 }
 
 #[cfg(test)]
@@ -268,8 +271,8 @@ mod tests {
     fn keys_in(tx: &ReadTx<'_>, leaves: &[(u32, End)]) -> Vec<Vec<Vec<u8>>> {
         let keys = |(number, _): &(u32, End)| {
             let mut page = [0; PAGE_BYTES];
-            let at = u64::from(*number) * PAGE_BYTES as u64;
-            tx.file().unwrap().read_exact_at(&mut page, at).unwrap();
+            let offset = u64::from(*number) * PAGE_BYTES as u64;
+            tx.file().unwrap().read_exact_at(&mut page, offset).unwrap();
             let count = read_u16(&page, 12).unwrap() / 2;
             (0..count).map(|index| branch_node(&page, index).unwrap().1.to_vec()).collect()
         };
@@ -281,7 +284,9 @@ mod tests {
     fn mdbx_read_ahead_ranges_are_bounded_and_cover_every_record_once() {
         for (count, window) in [(1, 4), (100, 0), (5_000, 7), (5_000, 200)] {
             let (_dir, env, keys) = table(&mut SmallRng::seed_from_u64(1), count);
-            let (tx, mut from, mut found) = (env.read().unwrap(), Some(Vec::new()), Vec::new());
+            let tx = env.read().unwrap();
+            let mut from = Some(Vec::new());
+            let mut found = Vec::new();
             while let Some(key) = from {
                 let leaves = request_leaves(&tx, TABLE, &[&key[..]], window).unwrap();
                 from = leaves.last().unwrap().1.clone();
@@ -311,7 +316,8 @@ mod tests {
     #[test]
     fn mdbx_table_scan_prefetches_each_range_of_leaf_pages_once_as_it_advances() {
         let (_dir, env, keys) = table(&mut SmallRng::seed_from_u64(3), 5_000);
-        let (tx, prefetcher) = (env.read().unwrap(), Prefetcher::new(49));
+        let tx = env.read().unwrap();
+        let prefetcher = Prefetcher::new(49);
         let windows = || prefetcher.windows.lock().values().map(BTreeMap::len).sum::<usize>();
         let leaves = request_leaves(&tx, TABLE, &[&[]], keys.len()).unwrap().len();
         for after_first_record in [1, leaves.div_ceil(50)] {

@@ -1,7 +1,7 @@
 //! Migrates the blocks in the tables of disk format 3 into segments.
 //!
 //! The rows have no checksums, so each block is verified against its header. One that fails is
-//! sealed with a wrong checksum, and is then reported and healed like any damaged block. The old
+//! sealed with a wrong checksum, and is then reported and repaired like any damaged block. The old
 //! tables are cleared only after every block is in a verified segment.
 //!
 //! The blocks `sealed..table` of the [`Extent`] are those that remain. The previous release
@@ -36,11 +36,11 @@ use blockraft_primitives::{
 /// others are indices.
 pub(super) const TABLES: [Table; 6] =
     [HEADERS, BODIES, RECEIPTS, BLOCK_HASHES, TRANSACTIONS, LOG_INDEX];
-/// Rows that one MDBX transaction deletes.
+/// Maximum number of rows that one MDBX transaction deletes.
 const CLEARED_AT_ONCE: usize = 100_000;
 
 /// Copies the genesis block and records the range of the blocks in the old tables, unless that is
-/// done. It changes no old row, so a release of format 3 can still use the directory.
+/// already done. It changes no old row, so a release of format 3 can still use the directory.
 pub(crate) fn adopt(chain: &Chain) -> Result<(), StorageError> {
     let Some((head, _)) = chain.meta()?.map(|meta| meta.head) else { return Ok(()) };
     let env = chain.env();
@@ -61,7 +61,8 @@ pub(crate) fn adopt(chain: &Chain) -> Result<(), StorageError> {
     tx.put(BLOCKS, &Part::Keys.key(genesis), &Part::Keys.with_checksum(genesis, Vec::new()))?;
     Extent::update(&tx, |extent| {
         extent.begin_at(first);
-        (extent.genesis, extent.table) = (genesis, head + 1);
+        extent.genesis = genesis;
+        extent.table = head + 1;
     })?;
     set_head(&tx, head, &last)?;
     tx.commit()
@@ -79,10 +80,10 @@ pub(crate) fn convert(chain: &Chain) -> Result<(), StorageError> {
         let tx = env.read()?;
         let mut rows = 0;
         let mut bytes = 0;
-        for (at, table) in TABLES.into_iter().enumerate() {
+        for (index, table) in TABLES.into_iter().enumerate() {
             let size = tx.table_size(table)?;
             rows += size.entries;
-            bytes += if at < Part::STORED.len() { size.bytes } else { 0 };
+            bytes += if index < Part::STORED.len() { size.bytes } else { 0 };
         }
         (Extent::read(&tx)?, rows, bytes)
     };
@@ -134,7 +135,8 @@ fn clear(env: &Env, total: u64) -> Result<(), StorageError> {
     Ok(())
 }
 
-/// Returns a header as format 4 stores it. Its checksum is right only if it matches its hash.
+/// Returns a header as format 4 stores it. Its checksum is valid only if the header matches its
+/// hash.
 fn header(tx: &ReadTx<'_>, number: u64) -> Result<Bytes, StorageError> {
     let row = tx.get(HEADERS, &number.to_be_bytes())?.unwrap_or_default();
     let is_intact = row.split_first_chunk::<32>().is_some_and(|(hash, rlp)| keccak256(rlp) == hash);
@@ -142,7 +144,8 @@ fn header(tx: &ReadTx<'_>, number: u64) -> Result<Bytes, StorageError> {
     Ok(if is_intact { value } else { spoil(&value) })
 }
 
-/// Returns a block as format 4 stores it. The checksums are right only if it matches its header.
+/// Returns a block as format 4 stores it. The checksums are valid only if the block matches its
+/// header.
 pub(super) fn values(tx: &ReadTx<'_>, number: u64) -> Result<Values, StorageError> {
     let [_, body, receipts] = unverified(tx, number)?;
     let mut values = [header(tx, number)?, body, receipts];
@@ -192,7 +195,8 @@ fn are_receipts_intact(block: &SealedBlock) -> bool {
             || has_other_root())
 }
 
-/// Makes a value's checksum wrong. The damaged bytes are kept until another member replaces them.
+/// Invalidates a value's checksum. The damaged bytes are retained until another member replaces
+/// them.
 fn spoil(value: &[u8]) -> Bytes {
     let mut value = value.to_vec();
     if let Some(last) = value.last_mut() {

@@ -99,7 +99,7 @@ fn copy_log(tx: &ReadTx<'_>, folder: &Folder) -> Result<(), StorageError> {
         fail::fail_point!("log-migration-batch-copied");
         progress.report(copied);
     }
-    // A log without entries has marks, too.
+    // Write the metadata even if the log has no entries.
     appender.append(&Frame { marks, ..Frame::default() }, [].into_iter())?;
     drop(appender);
     // Recovery verifies the frames. The last one has no entries, so none of them can pass for a

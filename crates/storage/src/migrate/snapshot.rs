@@ -35,13 +35,13 @@ const BUFFER_BYTES: usize = 1 << 20;
 const HEADER_BYTES_MAX: u32 = 1 << 20;
 /// Maximum length of a key or value, as in `mdbx/env.rs`.
 const FIELD_BYTES_MAX: u32 = 1 << 30;
-/// Bytes of records put in one MDBX transaction while loading.
+/// Bytes of records that one MDBX transaction writes while a snapshot is loaded.
 const LOAD_BYTES: usize = 64 << 20;
 const HASH_BYTES: u64 = 32;
 /// The tables of the chain that a snapshot begins with.
 const FIRST_TABLES: &[Table] = CHAIN_TABLES.split_at(8).0;
 
-/// Builds a whole generation in the current format from a snapshot file. Its environments are
+/// Builds a complete generation in the current format from a snapshot file. Its environments are
 /// synced and closed when this returns. `expected` are the genesis hash and the number of shards.
 pub(crate) fn restore(
     file: &Path,
@@ -145,14 +145,15 @@ pub(crate) fn remove_outdated(dir: &DataDir, first_index: u64) -> Result<(), Sto
     Ok(())
 }
 
-/// Returns the files in the directory's folder of snapshots that have an extension, sorted by name.
+/// Returns the files in the directory's folder of snapshots that have the given extension, sorted
+/// by name.
 pub(super) fn list_with_extension(
     dir: &DataDir,
-    wanted: &str,
+    wanted_extension: &str,
 ) -> Result<Vec<PathBuf>, StorageError> {
     let entries = datadir::Layout::Snapshots.entries(&dir.snapshots())?;
     let mut paths: Vec<_> = entries.into_iter().map(|entry| entry.path).collect();
-    paths.retain(|path| path.extension().is_some_and(|extension| extension == wanted));
+    paths.retain(|path| path.extension().is_some_and(|extension| extension == wanted_extension));
     Ok(paths)
 }
 
@@ -160,6 +161,7 @@ fn open_env(path: &Path, tables: &[Table], options: StoreOptions) -> Result<Env,
     Env::open(path, tables, SyncMode::SafeNoSync, options.map_bytes_max)
 }
 
+/// Reads a snapshot file of an earlier release, and hashes its bytes for the final check.
 struct HashingReader<'a> {
     path: &'a Path,
     file: BufReader<File>,
@@ -240,11 +242,11 @@ impl<'a> HashingReader<'a> {
         }
     }
 
-    /// Reads some records of a table; `false` after the last.
+    /// Loads one batch of a table's records into `env`. Returns whether more may follow.
     fn records(&mut self, env: &Env, table: Table) -> Result<bool, StorageError> {
         let tx = env.write()?;
         let mut bytes = 0;
-        let more = {
+        let has_more = {
             let mut cursor = tx.cursor(table)?;
             loop {
                 let key_length = self.length(FIELD_BYTES_MAX)?;
@@ -268,14 +270,14 @@ impl<'a> HashingReader<'a> {
             }
         };
         tx.commit()?;
-        Ok(more)
+        Ok(has_more)
     }
 
     /// Returns whether any data remains before the trailing hash.
     fn has_more(&mut self) -> Result<bool, StorageError> {
-        let place = self.file.stream_position().map_err(|error| self.read_error(error))?;
+        let offset = self.file.stream_position().map_err(|error| self.read_error(error))?;
         let length = self.file.get_ref().metadata().map_err(|error| self.read_error(error))?.len();
-        Ok(length > place + HASH_BYTES)
+        Ok(length > offset + HASH_BYTES)
     }
 
     /// Checks the hash, and that nothing follows it.

@@ -1,4 +1,5 @@
-//! Directories of format 3, also half converted, damaged or killed during their migration.
+//! Tests the migration of format 3 directories, including half-converted, damaged and interrupted
+//! ones.
 #![expect(clippy::disallowed_methods, reason = "these tests delete files to damage a directory")]
 
 use super::{blocks, log};
@@ -191,8 +192,9 @@ fn old_directory() -> TempDir {
         tx.put(BODIES, &key, &encode_body(block)).unwrap();
         tx.put(RECEIPTS, &key, &encode_receipts(&block.receipts)).unwrap();
         tx.put(BLOCK_HASHES, &block.hash()[..], &key).unwrap();
-        for sent in &block.transactions {
-            tx.put(TRANSACTIONS, &sent.tx_hash()[..], &[&key[..], &[0; 4]].concat()).unwrap();
+        for transaction in &block.transactions {
+            tx.put(TRANSACTIONS, &transaction.tx_hash()[..], &[&key[..], &[0; 4]].concat())
+                .unwrap();
         }
     }
     tx.put(CHAIN_META, b"state", &set_head(dir.path(), &blocks[OLD_HEAD]).encode()).unwrap();
@@ -215,8 +217,11 @@ fn check_converted(dir: &Path, expected: &[SealedBlock]) {
     for (number, block) in (0..).zip(expected) {
         assert_eq!(*store.block(number).unwrap().unwrap(), *block);
         assert_eq!(store.number_of(&block.hash()).unwrap(), Some(number));
-        for sent in &block.transactions {
-            assert_eq!(store.transaction(sent.tx_hash()).unwrap().map(|at| at.block), Some(number));
+        for transaction in &block.transactions {
+            assert_eq!(
+                store.transaction(transaction.tx_hash()).unwrap().map(|at| at.block),
+                Some(number)
+            );
             let addresses = vec![Address::repeat_byte(number as u8)];
             let query = LogQuery { addresses, from: 0, to: 9, ..Default::default() };
             let found = store.blocks_with_logs(&query).unwrap();
@@ -268,7 +273,7 @@ fn partial_migration_with_newer_blocks_is_completed() {
         });
         let newer = newer.collect::<Vec<_>>();
         let meta = set_head(dir.path(), &model[7]);
-        chain.write(&newer.iter().collect::<Vec<_>>(), &[], (None, None), &meta).unwrap();
+        chain.write(&newer.iter().collect::<Vec<_>>(), &[], None, None, &meta).unwrap();
         if sealed > 1 {
             let read = |number| blocks::values(&chain.env().read()?, number);
             assert_eq!(chain.blocks.seal_from(sealed, read).unwrap(), sealed);
@@ -313,8 +318,9 @@ fn legacy_block_mismatching_its_header_is_reported_and_repaired() {
         let maintenance = Maintenance::open(dir.path(), OPTIONS).unwrap();
         let damage = maintenance.scrub_blocks(|_| {}).unwrap();
         assert_eq!(damage.iter().map(|d| d.block).collect::<Vec<_>>(), [Some(3)], "{}", table.name);
-        let healed = maintenance.repair_blocks(&mut |range| donor.block_records(range, 0).unwrap());
-        assert_eq!(healed.unwrap(), 1);
+        let repaired =
+            maintenance.repair_blocks(&mut |range| donor.block_records(range, 0).unwrap());
+        assert_eq!(repaired.unwrap(), 1);
         drop(maintenance);
         check_converted(dir.path(), &model()[..=OLD_HEAD]);
     }

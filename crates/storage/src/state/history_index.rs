@@ -1,20 +1,20 @@
 //! The index of a key's history: the blocks at which the key changed, in its flat record.
 //!
-//! A history index is a few short lists of blocks. The first has the last changes, up to
-//! [`FIRST_LIST_LEN_MAX`]. When it is full, the reverse diff of the next change carries it away and
-//! a new list begins; the block of that change is added to the second list, which is carried away
-//! in its turn, and so on. So a key that changed 100,000 times has three short lists, and each of
-//! its changes is at most three steps away.
+//! A history index is a few short lists of blocks. The first holds the latest changes, up to
+//! [`FIRST_LIST_LEN_MAX`]. When it is full, it is *spilled* into the reverse diff of the next
+//! change and a new list starts. The block of that change is added to the second list, which is
+//! spilled in the same way, and so on. So a key that changed 100,000 times has three short lists,
+//! and each of its changes is at most three steps away.
 //!
 //! ```text
-//! lists:  for each, the first first: length (1), blocks, newest first, as differences to the block before
+//! list:   length (1), then its blocks, newest first, each as the difference to the preceding one
 //! block:  seven bits a byte, lowest first, the high bit set in all but the last
 //! ```
-//! The first block of the first list is a difference to 0. A list that a reverse diff carries
-//! begins with the difference to the block of that diff.
+//! The first block of the first list is a difference to 0. The lists are stored in order. A spilled
+//! list starts with the difference to the block of that diff.
 //!
-//! **Invariant**: the newest block of a list, but of the first, is the oldest block of the list
-//! before.
+//! **Invariant**: the newest block of every list except the first is the oldest block of the
+//! preceding list.
 
 use crate::StorageError;
 
@@ -24,19 +24,19 @@ const FIRST_LIST_LEN_MAX: usize = 32;
 /// Capacity of the other lists. Only frequently changed keys have them, and a larger capacity keeps
 /// lookups short.
 const LIST_LEN_MAX: usize = 64;
-/// More than any number of blocks fills.
+/// Maximum number of lists in a history index. No chain is long enough to fill them.
 const LISTS_MAX: usize = 12;
 
-/// A history index in memory, reused for many keys.
+/// The decoded list of the blocks at which a state key changed. One value is reused for many keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct HistoryIndex {
-    /// All lists, newest block first.
+    /// The blocks of all lists, newest first.
     blocks: Vec<u64>,
     lens: [usize; LISTS_MAX],
 }
 
 impl HistoryIndex {
-    /// Reads a flat record's history index into this value.
+    /// Replaces this value with the decoded history index of a flat record.
     pub(crate) fn read(&mut self, mut bytes: &[u8]) -> Result<(), StorageError> {
         self.blocks.clear();
         self.lens = [0; LISTS_MAX];
@@ -56,7 +56,7 @@ impl HistoryIndex {
         Ok(())
     }
 
-    /// Adds the bytes of the flat record.
+    /// Appends the encoded history index to `out`, which holds the flat record.
     pub(crate) fn write(&self, out: &mut Vec<u8>) {
         let mut from = None;
         let mut rest = &self.blocks[..];
@@ -68,49 +68,53 @@ impl HistoryIndex {
         }
     }
 
-    /// The last change.
+    /// Returns the block of the key's latest change.
     pub(crate) fn newest(&self) -> Option<u64> {
         self.blocks.first().copied()
     }
 
-    /// Records a change at `block`. Full lists are moved to `carried`, to be stored in that block's
-    /// reverse diff.
-    pub(crate) fn push(&mut self, block: u64, carried: &mut Vec<u8>) {
-        let full = (0..).take_while(|list| self.lens[*list] == len_max(*list)).count();
-        assert!(full + 1 < LISTS_MAX, "no chain is so long");
-        carried.push(full as u8);
+    /// Records a change at `block`. Full lists are moved to `spilled_lists`, to be stored in that
+    /// block's reverse diff.
+    pub(crate) fn push(&mut self, block: u64, spilled_lists: &mut Vec<u8>) {
+        let full_count = (0..).take_while(|list| self.lens[*list] == len_max(*list)).count();
+        assert!(full_count + 1 < LISTS_MAX, "no chain is so long");
+        spilled_lists.push(full_count as u8);
         let mut start = 0;
-        for len in &self.lens[..full] {
-            write_list(&self.blocks[start..start + len], Some(block), carried);
+        for len in &self.lens[..full_count] {
+            write_list(&self.blocks[start..start + len], Some(block), spilled_lists);
             start += len;
         }
-        self.blocks.splice(..start, std::iter::repeat_n(block, full + 1));
-        self.lens[..full].fill(1);
-        self.lens[full] += 1;
+        self.blocks.splice(..start, std::iter::repeat_n(block, full_count + 1));
+        self.lens[..full_count].fill(1);
+        self.lens[full_count] += 1;
     }
 
-    /// Undoes the last change, restoring the lists that its reverse diff stores in `carried`.
-    pub(crate) fn pop(&mut self, number: u64, mut carried: &[u8]) -> Result<(), StorageError> {
-        let full = usize::from(byte(&mut carried)?);
+    /// Undoes the last change, restoring the lists that its reverse diff stores in `spilled_lists`.
+    pub(crate) fn pop(
+        &mut self,
+        number: u64,
+        mut spilled_lists: &[u8],
+    ) -> Result<(), StorageError> {
+        let full_count = usize::from(byte(&mut spilled_lists)?);
         let is_last = |count: usize| self.blocks.get(..count) == Some(&vec![number; count][..]);
-        if full + 1 >= LISTS_MAX
-            || self.lens[..full].iter().any(|len| *len != 1)
-            || !is_last(full + 1)
+        if full_count + 1 >= LISTS_MAX
+            || self.lens[..full_count].iter().any(|len| *len != 1)
+            || !is_last(full_count + 1)
         {
             return Err(corrupt("does not end with the change that is unwound"));
         }
         let mut lists = Vec::new();
-        for list in 0..full {
-            let len = list_len(&mut carried)?;
+        for list in 0..full_count {
+            let len = list_len(&mut spilled_lists)?;
             let mut from = Some(number);
             self.lens[list] = len;
             for _ in 0..len {
-                from = Some(block(&mut carried, from)?);
+                from = Some(block(&mut spilled_lists, from)?);
                 lists.extend(from);
             }
         }
-        self.lens[full] -= 1;
-        self.blocks.splice(..=full, lists);
+        self.lens[full_count] -= 1;
+        self.blocks.splice(..=full_count, lists);
         Ok(())
     }
 
@@ -121,23 +125,24 @@ impl HistoryIndex {
             return;
         }
         let mut start = 0;
-        let mut kept = Vec::with_capacity(self.blocks.len());
+        let mut retained = Vec::with_capacity(self.blocks.len());
         for len in &mut self.lens {
             let list = &self.blocks[start..start + *len];
             start += *len;
             *len = list.partition_point(|block| *block > oldest);
-            kept.extend_from_slice(&list[..*len]);
+            retained.extend_from_slice(&list[..*len]);
         }
-        self.blocks = kept;
+        self.blocks = retained;
     }
 }
 
 /// The reverse diff that leads to the first change after a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct HistoryPointer {
-    /// The reverse diff of this block knows more.
+    /// The block whose reverse diff is to be read next.
     pub(crate) block: u64,
-    /// Lists below the one that the block was found in: with 0 it is the change itself.
+    /// The number of levels of spilled lists that remain to be searched. With 0, `block` is the
+    /// change itself.
     pub(crate) below: usize,
 }
 
@@ -147,61 +152,62 @@ pub(crate) fn first_after(
     mut history_index: &[u8],
     number: u64,
 ) -> Result<Option<HistoryPointer>, StorageError> {
-    let mut lead = None;
+    let mut pointer = None;
     let mut from = None;
-    for below in 0.. {
+    for levels_below in 0.. {
         if history_index.is_empty() {
             break;
         }
         for _ in 0..list_len(&mut history_index)? {
             let block = block(&mut history_index, from)?;
             if block <= number {
-                return Ok(lead);
+                return Ok(pointer);
             }
-            lead = Some(HistoryPointer { block, below });
+            pointer = Some(HistoryPointer { block, below: levels_below });
             from = Some(block);
         }
     }
-    Ok(lead)
+    Ok(pointer)
 }
 
 /// Continues the search of [`first_after`] in the lists that are stored in the reverse diff of
-/// `lead.block`.
+/// `pointer.block`.
 pub(crate) fn narrow(
-    lead: HistoryPointer,
-    mut carried: &[u8],
+    pointer: HistoryPointer,
+    mut spilled_lists: &[u8],
     number: u64,
 ) -> Result<HistoryPointer, StorageError> {
-    let below = lead.below - 1;
-    let lists = usize::from(byte(&mut carried)?);
-    if below >= lists {
+    let levels_below = pointer.below - 1;
+    let lists = usize::from(byte(&mut spilled_lists)?);
+    if levels_below >= lists {
         return Err(corrupt("carries no list where one begins"));
     }
-    for list in 0..=below {
-        let mut narrowed = HistoryPointer { block: lead.block, below };
-        let mut from = lead.block;
-        for _ in 0..list_len(&mut carried)? {
-            from = block(&mut carried, Some(from))?;
-            if list == below && from <= number {
+    for list in 0..=levels_below {
+        let mut narrowed = HistoryPointer { block: pointer.block, below: levels_below };
+        let mut from = pointer.block;
+        for _ in 0..list_len(&mut spilled_lists)? {
+            from = block(&mut spilled_lists, Some(from))?;
+            if list == levels_below && from <= number {
                 return Ok(narrowed);
             }
             narrowed.block = from;
         }
-        if list == below {
+        if list == levels_below {
             return Ok(narrowed);
         }
     }
     unreachable!("the loop returns at its last list")
 }
 
-/// The bytes behind the lists of a reverse diff.
-pub(crate) fn skip_carried(mut carried: &[u8]) -> Result<&[u8], StorageError> {
-    for _ in 0..byte(&mut carried)? {
-        for _ in 0..list_len(&mut carried)? {
-            while byte(&mut carried)? & 0x80 != 0 {}
+/// Skips the spilled lists at the start of a reverse diff's record, and returns the remaining
+/// bytes.
+pub(crate) fn skip_carried(mut spilled_lists: &[u8]) -> Result<&[u8], StorageError> {
+    for _ in 0..byte(&mut spilled_lists)? {
+        for _ in 0..list_len(&mut spilled_lists)? {
+            while byte(&mut spilled_lists)? & 0x80 != 0 {}
         }
     }
-    Ok(carried)
+    Ok(spilled_lists)
 }
 
 fn len_max(list: usize) -> usize {
@@ -279,19 +285,21 @@ mod tests {
         (history_index, diffs)
     }
 
-    /// The first change after `number`, and how many reverse diffs were read on the way.
+    /// Returns the first change after `number`, and how many reverse diffs were read on the way.
     fn find(
         history_index: &[u8],
         diffs: &BTreeMap<u64, Vec<u8>>,
         number: u64,
     ) -> (Option<u64>, usize) {
-        let Some(mut lead) = first_after(history_index, number).unwrap() else { return (None, 0) };
+        let Some(mut pointer) = first_after(history_index, number).unwrap() else {
+            return (None, 0);
+        };
         let mut steps = 0;
-        while lead.below > 0 {
-            lead = narrow(lead, &diffs[&lead.block], number).unwrap();
+        while pointer.below > 0 {
+            pointer = narrow(pointer, &diffs[&pointer.block], number).unwrap();
             steps += 1;
         }
-        (Some(lead.block), steps)
+        (Some(pointer.block), steps)
     }
 
     #[test]
@@ -328,15 +336,15 @@ mod tests {
         let mut history_index = HistoryIndex::default();
         let mut before = Vec::new();
         for block in 1..=5000 {
-            let mut carried = Vec::new();
+            let mut spilled_lists = Vec::new();
             before.push((history_index.clone(), block));
-            history_index.push(block, &mut carried);
+            history_index.push(block, &mut spilled_lists);
             let last = before.last_mut().unwrap();
             last.1 = block;
-            let mut back = history_index.clone();
-            back.pop(block, &carried).unwrap();
-            assert_eq!(back, last.0, "{block}");
-            assert!(history_index.clone().pop(block + 1, &carried).is_err());
+            let mut unwound = history_index.clone();
+            unwound.pop(block, &spilled_lists).unwrap();
+            assert_eq!(unwound, last.0, "{block}");
+            assert!(history_index.clone().pop(block + 1, &spilled_lists).is_err());
         }
     }
 
@@ -363,9 +371,9 @@ mod tests {
             let bytes = hex::decode(bytes).unwrap();
             assert!(HistoryIndex::default().read(&bytes).is_err(), "{bytes:?}");
         }
-        let lead = HistoryPointer { block: 9, below: 1 };
+        let pointer = HistoryPointer { block: 9, below: 1 };
         for bytes in ["", "00", "0100", "0101"] {
-            assert!(narrow(lead, &hex::decode(bytes).unwrap(), 3).is_err(), "{bytes}");
+            assert!(narrow(pointer, &hex::decode(bytes).unwrap(), 3).is_err(), "{bytes}");
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The state changes that are applied and not yet on disk, by key and block.
 //!
-//! A reader at block n looks here first: the last change of its key at or below n counts. If there
+//! A reader at block n looks here first: it uses the last change of its key at or below n. If there
 //! is none, it opens an MDBX snapshot. Changes are dropped from here only after the MDBX commit
 //! that holds them, so the snapshot has them. A reader needs no lock over both, and blocks may be
 //! persisted in between.
@@ -12,7 +12,8 @@ use alloy_primitives::{
 use blockraft_primitives::{Account, AccountChange, StateDiff};
 use parking_lot::RwLock;
 
-/// Locks, so that a block's changes going in do not stop all readers.
+/// The number of separately locked maps, so that inserting a block's changes does not block all
+/// readers.
 const PART_COUNT: usize = 16;
 
 /// State changes that are applied and not yet on disk.
@@ -26,7 +27,7 @@ pub(crate) struct Overlay {
 #[derive(Debug, Default)]
 struct Versions {
     account: Values<Option<Account>>,
-    /// Blocks that made every slot zero before their own slot changes.
+    /// The blocks that cleared the account's whole storage, before applying their own slot changes.
     wipes: Vec<u64>,
     slots: U256Map<Values<U256>>,
 }
@@ -45,8 +46,8 @@ impl Overlay {
             self.codes.write().insert(keccak256(code), (number, code.clone()));
         }
         for account in &diff.accounts {
-            let mut part = self.part(&account.address).write();
-            let versions = part.entry(account.address).or_default();
+            let mut stripe = self.part(&account.address).write();
+            let versions = stripe.entry(account.address).or_default();
             match account.change {
                 AccountChange::Unchanged => {}
                 AccountChange::Deleted => versions.account.push((number, None)),
@@ -69,47 +70,47 @@ impl Overlay {
             self.codes.write().retain(|_, (added, _)| *added > number);
         }
         for account in &diff.accounts {
-            let mut part = self.part(&account.address).write();
-            let Some(versions) = part.get_mut(&account.address) else { continue };
-            versions.account.retain(|(at, _)| *at > number);
-            if versions.wipes.iter().any(|at| *at <= number) {
-                versions.wipes.retain(|at| *at > number);
+            let mut stripe = self.part(&account.address).write();
+            let Some(versions) = stripe.get_mut(&account.address) else { continue };
+            versions.account.retain(|(block, _)| *block > number);
+            if versions.wipes.iter().any(|block| *block <= number) {
+                versions.wipes.retain(|block| *block > number);
                 versions.slots.retain(|_, values| {
-                    values.retain(|(at, _)| *at > number);
+                    values.retain(|(block, _)| *block > number);
                     !values.is_empty()
                 });
             }
             for change in &account.storage {
                 if let Some(values) = versions.slots.get_mut(&change.slot) {
-                    values.retain(|(at, _)| *at > number);
+                    values.retain(|(block, _)| *block > number);
                     if values.is_empty() {
                         versions.slots.remove(&change.slot);
                     }
                 }
             }
             if versions.is_empty() {
-                part.remove(&account.address);
+                stripe.remove(&account.address);
             }
         }
     }
 
-    /// Removes the changes of an unwound block. `kept` is the last block that remains.
-    pub(crate) fn unwind(&self, kept: u64, diff: &StateDiff) {
+    /// Removes the changes of an unwound block. `new_head` is the last block that remains.
+    pub(crate) fn unwind(&self, new_head: u64, diff: &StateDiff) {
         for account in &diff.accounts {
-            let mut part = self.part(&account.address).write();
-            let Some(versions) = part.get_mut(&account.address) else { continue };
-            versions.account.retain(|(at, _)| *at <= kept);
-            versions.wipes.retain(|at| *at <= kept);
+            let mut stripe = self.part(&account.address).write();
+            let Some(versions) = stripe.get_mut(&account.address) else { continue };
+            versions.account.retain(|(block, _)| *block <= new_head);
+            versions.wipes.retain(|block| *block <= new_head);
             for change in &account.storage {
                 if let Some(values) = versions.slots.get_mut(&change.slot) {
-                    values.retain(|(at, _)| *at <= kept);
+                    values.retain(|(block, _)| *block <= new_head);
                     if values.is_empty() {
                         versions.slots.remove(&change.slot);
                     }
                 }
             }
             if versions.is_empty() {
-                part.remove(&account.address);
+                stripe.remove(&account.address);
             }
         }
     }
@@ -117,8 +118,8 @@ impl Overlay {
     /// Returns the account after block `number`. The outer `None` means that the overlay has no
     /// entry.
     pub(crate) fn account(&self, address: &Address, number: u64) -> Option<Option<Account>> {
-        let part = self.part(address).read();
-        part.get(address)?.account.last_until(number).map(|(_, account)| account)
+        let stripe = self.part(address).read();
+        stripe.get(address)?.account.last_until(number).map(|(_, account)| account)
     }
 
     /// Returns [`Self::account`] for each address. Without a lock between them, the lookups' cache
@@ -128,9 +129,9 @@ impl Overlay {
         addresses: &[Address],
         number: u64,
     ) -> Vec<Option<Option<Account>>> {
-        let parts = self.parts.each_ref().map(RwLock::read);
+        let stripes = self.parts.each_ref().map(RwLock::read);
         let account = |address: &Address| {
-            let versions = parts[part_index(address)].get(address)?;
+            let versions = stripes[part_index(address)].get(address)?;
             versions.account.last_until(number).map(|(_, account)| account)
         };
         addresses.iter().map(account).collect()
@@ -138,12 +139,12 @@ impl Overlay {
 
     /// Returns the slot after block `number`, or `None` if the overlay has no entry.
     pub(crate) fn storage(&self, address: &Address, slot: &U256, number: u64) -> Option<U256> {
-        let part = self.part(address).read();
-        let versions = part.get(address)?;
+        let stripe = self.part(address).read();
+        let versions = stripe.get(address)?;
         let written = versions.slots.get(slot).and_then(|values| values.last_until(number));
-        let wiped = versions.wipes.iter().rev().find(|at| **at <= number);
+        let wiped = versions.wipes.iter().rev().find(|block| **block <= number);
         match (written, wiped) {
-            (Some((at, _)), Some(wiped)) if at < *wiped => Some(U256::ZERO),
+            (Some((block, _)), Some(wiped)) if block < *wiped => Some(U256::ZERO),
             (Some((_, value)), _) => Some(value),
             (None, Some(_)) => Some(U256::ZERO),
             (None, None) => None,
@@ -153,18 +154,18 @@ impl Overlay {
     /// Returns whether the account has storage after block `number`, or `None` if the overlay
     /// cannot determine it.
     pub(crate) fn has_storage(&self, address: &Address, number: u64) -> Option<bool> {
-        let part = self.part(address).read();
-        let versions = part.get(address)?;
-        let wiped = versions.wipes.iter().rev().find(|at| **at <= number);
-        let holds = versions.slots.values().any(|values| {
-            values.last_until(number).is_some_and(|(at, value)| {
-                !value.is_zero() && wiped.is_none_or(|wiped| at >= *wiped)
+        let stripe = self.part(address).read();
+        let versions = stripe.get(address)?;
+        let wiped = versions.wipes.iter().rev().find(|block| **block <= number);
+        let has_nonzero_slot = versions.slots.values().any(|values| {
+            values.last_until(number).is_some_and(|(block, value)| {
+                !value.is_zero() && wiped.is_none_or(|wiped| block >= *wiped)
             })
         });
-        (holds || wiped.is_some()).then_some(holds)
+        (has_nonzero_slot || wiped.is_some()).then_some(has_nonzero_slot)
     }
 
-    /// Code by its hash.
+    /// Returns the contract code with this hash, if the overlay has it.
     pub(crate) fn code(&self, hash: &B256) -> Option<Bytes> {
         self.codes.read().get(hash).map(|(_, code)| code.clone())
     }
@@ -185,9 +186,9 @@ impl<T: Copy> Values<T> {
         self.earlier.extend(self.last.replace(value));
     }
 
-    fn retain(&mut self, is_kept: impl Fn(&(u64, T)) -> bool) {
-        self.earlier.retain(&is_kept);
-        self.last = self.last.filter(is_kept).or_else(|| self.earlier.pop());
+    fn retain(&mut self, is_retained: impl Fn(&(u64, T)) -> bool) {
+        self.earlier.retain(&is_retained);
+        self.last = self.last.filter(is_retained).or_else(|| self.earlier.pop());
     }
 
     fn is_empty(&self) -> bool {
@@ -196,7 +197,11 @@ impl<T: Copy> Values<T> {
 
     /// Returns the last value at or below block `number`.
     fn last_until(&self, number: u64) -> Option<(u64, T)> {
-        self.last.iter().chain(self.earlier.iter().rev()).find(|(at, _)| *at <= number).copied()
+        self.last
+            .iter()
+            .chain(self.earlier.iter().rev())
+            .find(|(block, _)| *block <= number)
+            .copied()
     }
 }
 

@@ -2,15 +2,15 @@
 //!
 //! ```text
 //! chunk:    crc32c of block and records (4), records
-//! account:  0, hashed address (32)                            to name the account of the slots behind it
-//!           1, hashed address (32), length (2), history index, value  the account itself changed
-//! slot:     2, hashed slot (32), length (2), history index, value     of the account named last
+//! owner:    0, hashed address (32); names the account of the slots that follow
+//! account:  1, hashed address (32), length (2), history index, value
+//! slot:     2, hashed slot (32), length (2), history index, value; of the last named account
 //! ```
 //! `history_index` is the data that
 //! [`HistoryIndex::push`](crate::state::history_index::HistoryIndex::push) moves out of the index.
 //! `value` is the value before the block: account RLP or a number, empty if there was none.
-//! Accounts are sorted by key, each before its slots; so the keys of a block, and its chunks by the
-//! highest key in each, are in order.
+//! Accounts are sorted by key, and each precedes its slots. The keys of a block are therefore in
+//! order, and so are its chunks, which are stored under their highest key.
 
 use crate::{
     StorageError,
@@ -29,7 +29,8 @@ use std::{borrow::Cow, collections::BTreeMap};
 const CHUNK_BYTES: usize = 1240;
 const CRC_BYTES: usize = 4;
 const RECORD_HEAD_BYTES: usize = 1 + 32 + 2;
-/// Blocks for which a [`DiffCursor`] keeps a position, at about 100 bytes each.
+/// The maximum number of blocks for which a [`DiffCursor`] keeps a position, at about 100 bytes
+/// each.
 const POSITIONS_MAX: usize = 1 << 17;
 
 const NAME: u8 = 0;
@@ -43,23 +44,23 @@ pub(crate) struct ChangeSets {
     blocks: Vec<Chunks>,
 }
 
-/// The chunks of one block, one behind the other.
+/// The concatenated chunks of one block's reverse diff.
 #[derive(Debug, Default)]
 struct Chunks {
     bytes: Vec<u8>,
-    /// The highest key and the end of each chunk that is done.
+    /// The highest key and the end offset of each finished chunk.
     done: Vec<(Key, usize)>,
-    /// The highest key of the last one, which is not.
+    /// The highest key of the unfinished chunk, if there is one.
     last: Option<Key>,
 }
 
-/// A hashed address, or one and a hashed slot.
+/// A state key: a hashed address, and a hashed slot if the key is a storage slot.
 pub(crate) type Key = (B256, Option<B256>);
 
 /// The value of a key before a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PreviousValue<'a> {
-    /// The key.
+    /// The account or slot that the block changed.
     pub(crate) key: Key,
     /// The lists of the key's history index that were moved into this block's reverse diff.
     pub(crate) carried: &'a [u8],
@@ -68,7 +69,7 @@ pub(crate) struct PreviousValue<'a> {
 }
 
 impl ChangeSets {
-    /// The reverse diffs of the blocks from `first` to `last`.
+    /// Creates a builder for the reverse diffs of the blocks from `first` to `last`.
     pub(crate) fn new(first: u64, last: u64) -> Self {
         let count = (last + 1).saturating_sub(first) as usize;
         Self { first, blocks: (0..count).map(|_| Chunks::default()).collect() }
@@ -81,7 +82,7 @@ impl ChangeSets {
         chunks.push(number, key, record);
     }
 
-    /// Appends it all to the table.
+    /// Appends the chunks of all blocks to the table of reverse diffs.
     pub(crate) fn append(mut self, tx: &WriteTx<'_>) -> Result<(), StorageError> {
         let mut table = tx.cursor(REVERSE_DIFFS)?;
         for (number, chunks) in (self.first..).zip(&mut self.blocks) {
@@ -129,14 +130,15 @@ impl Chunks {
     }
 }
 
-/// A key of the table.
+/// Returns the table key of a block's chunk whose highest state key is `key`.
 pub(crate) fn chunk_key(number: u64, key: &Key) -> Vec<u8> {
     let mut bytes = [0; 8 + 64];
     let len = put_chunk_key(number, key, &mut bytes);
     bytes[..len].to_vec()
 }
 
-fn put_chunk_key(number: u64, (account, slot): &Key, out: &mut [u8; 8 + 64]) -> usize {
+fn put_chunk_key(number: u64, key: &Key, out: &mut [u8; 8 + 64]) -> usize {
+    let (account, slot) = key;
     out[..8].copy_from_slice(&number.to_be_bytes());
     out[8..40].copy_from_slice(account.as_slice());
     let Some(slot) = slot else { return 40 };
@@ -144,7 +146,7 @@ fn put_chunk_key(number: u64, (account, slot): &Key, out: &mut [u8; 8 + 64]) -> 
     72
 }
 
-/// The block that a key of the table, or of the removals, begins with.
+/// Returns the block number at the start of a key of the reverse diffs or of the removed keys.
 pub(crate) fn block_of(key: &[u8]) -> Result<u64, StorageError> {
     decode_u64("a key of the history", key.get(..8).unwrap_or(key))
 }
@@ -178,10 +180,10 @@ impl<'tx> DiffCursor<'tx> {
             let slot = slot.map(|slot| format!(" slot {slot}")).unwrap_or_default();
             corrupt(number, &format!("has nothing of {account}{slot}"))
         };
-        let mut sought = [0; 8 + 64];
-        let len = put_chunk_key(number, key, &mut sought);
-        let (at, chunk) = self.table.seek(&sought[..len])?.ok_or_else(missing)?;
-        if at.get(..8) != Some(&sought[..8]) {
+        let mut seek_key = [0; 8 + 64];
+        let len = put_chunk_key(number, key, &mut seek_key);
+        let (found_key, chunk) = self.table.seek(&seek_key[..len])?.ok_or_else(missing)?;
+        if found_key.get(..8) != Some(&seek_key[..8]) {
             return Err(missing());
         }
         let Cow::Borrowed(chunk) = chunk else { unreachable!("a read transaction copies nothing") };
@@ -195,7 +197,7 @@ impl<'tx> DiffCursor<'tx> {
     }
 }
 
-/// The records of a chunk.
+/// Iterates over the records in one chunk of a reverse diff.
 #[derive(Clone)]
 pub(crate) struct Records<'a> {
     number: u64,
@@ -212,7 +214,7 @@ impl<'a> Records<'a> {
         Ok(Self { number, rest, account: None })
     }
 
-    /// Refuses a chunk that is not as it was written.
+    /// Opens a chunk and verifies its checksum.
     pub(crate) fn checked(number: u64, chunk: &'a [u8]) -> Result<Self, StorageError> {
         let records = Self::new(number, chunk)?;
         if chunk[..CRC_BYTES] != checksum(number, records.rest) {
@@ -233,7 +235,7 @@ impl<'a> Records<'a> {
         }
     }
 
-    /// The next record.
+    /// Decodes the next record, or returns `None` at the end of the chunk.
     pub(crate) fn next(&mut self) -> Result<Option<PreviousValue<'a>>, StorageError> {
         loop {
             let Some((&kind, rest)) = self.rest.split_first() else { return Ok(None) };
@@ -254,9 +256,9 @@ impl<'a> Records<'a> {
             let (record, rest) = rest.split_at_checked(length).ok_or_else(too_short)?;
             self.rest = rest;
             let value = skip_carried(record)?;
-            let carried = &record[..record.len() - value.len()];
+            let spilled_lists = &record[..record.len() - value.len()];
             let key = (account, (kind == SLOT).then_some(hashed));
-            return Ok(Some(PreviousValue { key, carried, value }));
+            return Ok(Some(PreviousValue { key, carried: spilled_lists, value }));
         }
     }
 }

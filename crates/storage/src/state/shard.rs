@@ -1,7 +1,7 @@
 //! One state shard: a contiguous range of partitions, with its history, in one MDBX environment.
 //!
-//! **Invariant: the marker tells the truth.** It is written in the MDBX transaction that brings the
-//! data to it, and every read looks at the marker of the very snapshot it reads from.
+//! **Invariant:** the marker always matches the data. Both are written in one MDBX transaction, and
+//! every read checks the marker of the snapshot that it reads from.
 
 pub(crate) mod diffs;
 mod history;
@@ -41,25 +41,28 @@ const MARKER: &[u8] = b"marker";
 /// The genesis block number. This block is never unwound, and the state before it is never read.
 const GENESIS: u64 = 0;
 const MARKER_BYTES: usize = 4 + 1 + 1 + 8 + 32 + 8;
+/// Maximum number of damage reports that a history scan or a comparison of shards lists.
+const DAMAGE_LISTED_MAX: usize = 64;
 
-/// An open shard.
+/// An open state shard: the accounts, storage, code and history of a range of partitions.
 #[derive(Debug)]
 pub(crate) struct Shard {
     env: Env,
-    /// Held with a write transaction: the trie's table is written by other threads than the state.
+    /// The lock that is held during a write transaction, because the trie's table and the state are
+    /// written by different threads.
     writer: Mutex<()>,
     index: usize,
     count: usize,
 }
 
-/// The block that a shard is at.
+/// The block whose state a shard holds, and the start of the shard's history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Marker {
-    /// The flat tables are the state after this block.
+    /// The number of the block after which the flat tables hold the state.
     pub(crate) number: u64,
-    /// The block hash.
+    /// The hash of the shard's latest block.
     pub(crate) hash: B256,
-    /// The oldest block whose state the history still gives.
+    /// The oldest block whose state can still be read from the history.
     pub(crate) oldest: u64,
 }
 
@@ -68,15 +71,15 @@ pub(crate) struct Marker {
 pub(crate) struct Change<'a> {
     /// keccak256 of the address.
     pub(crate) hashed: B256,
-    /// The block.
+    /// The number of the block that made the change.
     pub(crate) number: u64,
-    /// The change.
+    /// The changes to the account and its storage.
     pub(crate) diff: &'a AccountDiff,
-    /// keccak256 of each slot of the change, in its order.
+    /// keccak256 of each slot in `diff`, in the same order.
     pub(crate) slots: &'a [B256],
 }
 
-/// The shard of `count` that holds a hashed key.
+/// Returns the index of the shard that holds a hashed key, if there are `count` shards.
 pub(crate) fn shard_of(hashed: &B256, count: usize) -> usize {
     usize::from(hashed[0]) * count / 256
 }
@@ -106,32 +109,33 @@ impl Shard {
         &self.env
     }
 
-    /// The marker, or `None` in a shard that was never written.
+    /// Reads the shard's marker, or returns `None` if the shard was never written.
     pub(crate) fn marker(&self) -> Result<Option<Marker>, StorageError> {
         let tx = self.env.read()?;
         let bytes = tx.get(SHARD_META, MARKER)?;
         bytes.map(|bytes| self.decode_marker(&bytes)).transpose()
     }
 
-    /// Writes the changes of the blocks after the marker, up to `to`, and skips those of earlier
-    /// blocks. The changes are sorted by hashed address and block. Prunes the history up to
-    /// `to.oldest`.
+    /// Writes the changes of the blocks after the marker, up to `target`, and skips those of
+    /// earlier blocks. The changes are sorted by hashed address and block. Prunes the history up to
+    /// the oldest block of `target`.
     pub(crate) fn write(
         &self,
         changes: &[Change<'_>],
         codes: &[(B256, &Bytes)],
-        to: Marker,
+        target: Marker,
     ) -> Result<(), StorageError> {
         let _writer = self.writer.lock();
-        let at = self.marker()?;
+        let marker = self.marker()?;
         let tx = self.env.write()?;
-        // A shard without a marker has no history: it begins at `to`.
-        let first = at.map_or(to.number, |at| at.number) + 1;
-        let mut writer = Writer::new(&tx, (first, to.number), to.oldest)?;
+        // A shard without a marker has no history: it starts at `target`.
+        let first = marker.map_or(target.number, |marker| marker.number) + 1;
+        let mut writer = Writer::new(&tx, first, target.number, target.oldest)?;
         for group in changes.chunk_by(|a, b| a.hashed == b.hashed) {
             // Skip the changes that are already written. They come first, because a group is in
             // block order.
-            let is_old = |change: &Change<'_>| at.is_some_and(|at| change.number <= at.number);
+            let is_old =
+                |change: &Change<'_>| marker.is_some_and(|marker| change.number <= marker.number);
             let new = &group[group.partition_point(is_old)..];
             if !new.is_empty() {
                 writer.write(new)?;
@@ -139,11 +143,11 @@ impl Shard {
         }
         writer.finish(&tx)?;
         put_codes(&tx, codes)?;
-        if at.is_some_and(|at| at.oldest < to.oldest) {
-            self.prune_trie(&tx, to.oldest)?;
-            prune(&tx, to.oldest)?;
+        if marker.is_some_and(|marker| marker.oldest < target.oldest) {
+            self.prune_trie(&tx, target.oldest)?;
+            prune(&tx, target.oldest)?;
         }
-        self.put_marker(&tx, to)?;
+        self.put_marker(&tx, target)?;
         fail::fail_point!("persist-shard-before-commit", |_| Err(StorageError::Injected {
             point: "persist-shard-before-commit"
         }));
@@ -157,7 +161,7 @@ impl Shard {
         codes: &[(B256, &Bytes)],
     ) -> Result<(), StorageError> {
         let tx = self.env.write()?;
-        let mut writer = Writer::new(&tx, (GENESIS + 1, GENESIS), GENESIS)?;
+        let mut writer = Writer::new(&tx, GENESIS + 1, GENESIS, GENESIS)?;
         accounts.chunks(1).try_for_each(|account| writer.write(account))?;
         writer.finish(&tx)?;
         put_codes(&tx, codes)?;
@@ -166,34 +170,36 @@ impl Shard {
 
     /// Unwinds the shard to block `number`, whose hash is `hash`.
     pub(crate) fn unwind(&self, number: u64, hash: B256) -> Result<(), StorageError> {
-        let place = || format!("state shard {}", self.index);
-        let Some(at) = self.marker()? else {
-            return Err(StorageError::corrupt(place(), "has no marker"));
+        let location = || format!("state shard {}", self.index);
+        let Some(marker) = self.marker()? else {
+            return Err(StorageError::corrupt(location(), "has no marker"));
         };
-        if number < at.oldest {
-            let problem =
-                format!("cannot go back to block {number}, the history begins at {}", at.oldest);
-            return Err(StorageError::corrupt(place(), problem));
+        if number < marker.oldest {
+            let problem = format!(
+                "cannot go back to block {number}, the history begins at {}",
+                marker.oldest
+            );
+            return Err(StorageError::corrupt(location(), problem));
         }
         let _writer = self.writer.lock();
         let tx = self.env.write()?;
         self.unwind_trie(&tx, number)?;
-        unwind(&tx, (at.number, number), at.oldest)?;
-        self.put_marker(&tx, Marker { number, hash, oldest: at.oldest })?;
+        unwind(&tx, marker.number, number, marker.oldest)?;
+        self.put_marker(&tx, Marker { number, hash, oldest: marker.oldest })?;
         tx.commit()
     }
 
-    /// The account after block `number`, which must not be above the head.
+    /// Returns the account after block `number`, which must not be above the head.
     pub(crate) fn account_at(
         &self,
         hashed: &B256,
         number: u64,
     ) -> Result<Option<Account>, StateError> {
         let tx = self.env.read()?;
-        let past = self.needs_history(&tx, number)?;
+        let is_historical = self.needs_history(&tx, number)?;
         let Some(bytes) = tx.get(ACCOUNTS, hashed.as_slice())? else { return Ok(None) };
         let flat = decode_account(&bytes)?;
-        if past {
+        if is_historical {
             return Ok(History::new(&tx, number)?.account(
                 hashed,
                 flat.value,
@@ -203,7 +209,7 @@ impl Shard {
         Ok(flat.value)
     }
 
-    /// The slot after block `number`, which must not be above the head.
+    /// Returns the value of a storage slot after block `number`, which must not be above the head.
     pub(crate) fn slot_at(
         &self,
         address: &B256,
@@ -211,10 +217,10 @@ impl Shard {
         number: u64,
     ) -> Result<U256, StateError> {
         let tx = self.env.read()?;
-        let past = self.needs_history(&tx, number)?;
+        let is_historical = self.needs_history(&tx, number)?;
         let Some(bytes) = tx.get(STORAGE, &slot_key(address, slot))? else { return Ok(U256::ZERO) };
         let flat = decode_slot(&bytes)?;
-        if past {
+        if is_historical {
             return Ok(History::new(&tx, number)?.slot(
                 address,
                 slot,
@@ -225,46 +231,48 @@ impl Shard {
         Ok(flat.value)
     }
 
-    /// Whether the account has a slot after block `number`, which must not be above the head.
+    /// Returns whether the account has a non-zero slot after block `number`, which must not be
+    /// above the head.
     pub(crate) fn has_storage_at(&self, address: &B256, number: u64) -> Result<bool, StateError> {
         let tx = self.env.read()?;
-        let past = self.needs_history(&tx, number)?;
-        let mut slots = SlotWalk::new(&tx, address.as_slice(), past.then_some(number), None)?;
+        let is_historical = self.needs_history(&tx, number)?;
+        let mut slots =
+            SlotWalk::new(&tx, address.as_slice(), is_historical.then_some(number), None)?;
         Ok(slots.pop(address)?.is_some())
     }
 
-    /// Code by its hash.
+    /// Returns the contract code with this hash.
     pub(crate) fn code(&self, hash: &B256) -> Result<Option<Bytes>, StorageError> {
         let tx = self.env.read()?;
         let code = tx.get(CODES, hash.as_slice())?;
         Ok(code.map(|code| Bytes::copy_from_slice(&code)))
     }
 
-    /// Collects what the persisted blocks after `number` changed, and the slots in the flat table
-    /// of the accounts that `enumerate` names, in one snapshot. Newest block first; `collect`
+    /// Visits, in one snapshot, all slots that the flat table has for `enumerated_accounts`, and
+    /// then the keys that the persisted blocks after `number` changed, newest block first. `visit`
     /// returns `false` to stop.
     pub(crate) fn changes_after(
         &self,
         number: u64,
-        enumerate: &[B256],
-        collect: &mut dyn FnMut(ScanItem) -> bool,
+        enumerated_accounts: &[B256],
+        visit: &mut dyn FnMut(ScanItem) -> bool,
     ) -> Result<(), StateError> {
         let tx = self.env.read()?;
         self.needs_history(&tx, number)?;
         let mut accounts = tx.cursor(ACCOUNTS)?;
         let mut storage = tx.cursor(STORAGE)?;
-        for address in enumerate {
+        for address in enumerated_accounts {
             let mut next = storage.seek(address.as_slice())?;
             while let Some((_, value)) = next.filter(|(key, _)| key.starts_with(address.as_slice()))
             {
-                if !collect(ScanItem::Slot(*address, decode_slot(&value)?.name)) {
+                if !visit(ScanItem::Slot(*address, decode_slot(&value)?.name)) {
                     return Ok(());
                 }
                 next = storage.next()?;
             }
         }
         let unknown = || StorageError::corrupt("reverse_diffs", "speaks of an unknown key");
-        let mut name = |hashed: &B256| {
+        let mut address_of = |hashed: &B256| {
             let bytes = accounts.get(hashed.as_slice())?.ok_or_else(unknown)?;
             decode_account(&bytes).map(|flat| flat.name)
         };
@@ -273,20 +281,22 @@ impl Shard {
         keys_after(&tx, number, &mut |block, (hashed, slot)| {
             let address = match account.filter(|(last, _)| *last == hashed) {
                 Some((_, address)) => address,
-                None => account.insert((hashed, name(&hashed)?)).1,
+                None => account.insert((hashed, address_of(&hashed)?)).1,
             };
             let Some(slot) = slot else {
-                return Ok(!seen.insert(hashed) || collect(ScanItem::Change(block, address, None)));
+                return Ok(!seen.insert(hashed) || visit(ScanItem::Change(block, address, None)));
             };
             let key = slot_key(&hashed, &slot);
             let bytes = storage.get(&key)?.ok_or_else(unknown)?;
-            Ok(collect(ScanItem::Change(block, address, Some(decode_slot(&bytes)?.name))))
+            Ok(visit(ScanItem::Change(block, address, Some(decode_slot(&bytes)?.name))))
         })?;
         Ok(())
     }
 
+    /// Returns whether the state after block `number` must be read from the history. Fails if it
+    /// has been pruned.
     fn needs_history(&self, tx: &ReadTx<'_>, number: u64) -> Result<bool, StateError> {
-        let (at, oldest) = tx.note(|tx| {
+        let (shard_block, oldest) = tx.note(|tx| {
             let bytes = tx.get(SHARD_META, MARKER)?;
             let bytes = bytes.ok_or_else(|| {
                 StorageError::corrupt(format!("state shard {}", self.index), "has no marker")
@@ -297,7 +307,7 @@ impl Shard {
         if number < oldest {
             return Err(StateError::Pruned { requested: number, oldest });
         }
-        Ok(number < at)
+        Ok(number < shard_block)
     }
 
     fn put_marker(&self, tx: &WriteTx<'_>, marker: Marker) -> Result<(), StorageError> {
@@ -311,17 +321,19 @@ impl Shard {
     }
 
     fn decode_marker(&self, bytes: &[u8]) -> Result<Marker, StorageError> {
-        let place = || format!("state shard {} marker", self.index);
+        let location = || format!("state shard {} marker", self.index);
         if bytes.len() != MARKER_BYTES {
-            return Err(StorageError::corrupt(place(), "wrong length"));
+            return Err(StorageError::corrupt(location(), "wrong length"));
         }
-        let number = |at: usize| {
-            u64::from_be_bytes(bytes[at..at + 8].try_into().expect("the length was checked"))
+        let read_u64 = |offset: usize| {
+            u64::from_be_bytes(
+                bytes[offset..offset + 8].try_into().expect("the length was checked"),
+            )
         };
         let version = u32::from_be_bytes(bytes[..4].try_into().expect("the length was checked"));
         if version != FORMAT_VERSION {
             return Err(StorageError::Version {
-                place: place(),
+                place: location(),
                 got: version,
                 expected: FORMAT_VERSION,
             });
@@ -331,13 +343,17 @@ impl Shard {
                 "is of shard {} of {}, expected {} of {}",
                 bytes[4], bytes[5], self.index, self.count
             );
-            return Err(StorageError::corrupt(place(), problem));
+            return Err(StorageError::corrupt(location(), problem));
         }
-        Ok(Marker { number: number(6), hash: B256::from_slice(&bytes[14..46]), oldest: number(46) })
+        Ok(Marker {
+            number: read_u64(6),
+            hash: B256::from_slice(&bytes[14..46]),
+            oldest: read_u64(46),
+        })
     }
 }
 
-/// An item of [`Shard::changes_after`].
+/// A storage slot or a changed key that [`Shard::changes_after`] passes to its visitor.
 pub(crate) enum ScanItem {
     /// A slot of one of the enumerated accounts.
     Slot(B256, U256),
@@ -345,12 +361,12 @@ pub(crate) enum ScanItem {
     Change(u64, Address, Option<U256>),
 }
 
-/// keccak256 of a slot's number.
+/// Returns the keccak256 hash of a storage slot's number.
 pub(crate) fn hash_slot(slot: U256) -> B256 {
     keccak256(slot.to_be_bytes::<32>())
 }
 
-/// keccak256 of an address.
+/// Returns the keccak256 hash of an address.
 pub(crate) fn hash_address(address: &Address) -> B256 {
     keccak256(address)
 }

@@ -1,5 +1,5 @@
-//! The store's blocks as a whole: which it has, searches, their exchange with other members, and
-//! background work.
+//! The store's operations on ranges of blocks: retention, searches, backfill from other members,
+//! repair, and background maintenance.
 
 use super::{
     Store,
@@ -23,8 +23,8 @@ use std::{
 const BLOCK_HASH_WINDOW: u64 = 256;
 
 impl Store {
-    /// The lowest block from which on all are served: the genesis block where none is missing. That
-    /// one is always kept.
+    /// Returns the first block of the contiguous range that is served to clients. It is the genesis
+    /// block if no block is missing. The genesis block itself is always retained.
     pub fn first_block(&self) -> Result<u64, StorageError> {
         let database = self.database();
         let first = database.chain.blocks.range()?.start.max(database.retained_from());
@@ -35,7 +35,7 @@ impl Store {
         })
     }
 
-    /// How many of the last blocks are kept; `u64::MAX` for all.
+    /// Returns the configured number of most recent blocks to retain; `u64::MAX` means all.
     pub fn blocks_kept(&self) -> u64 {
         self.database().options.blocks_kept
     }
@@ -68,14 +68,14 @@ impl Store {
         Some((recent.block(location.block)?.clone(), location.index))
     }
 
-    /// Returns whether the steps that are not on disk hold nothing but empty blocks, and at least
-    /// one.
+    /// Returns whether the unpersisted steps consist only of empty blocks, of which there is at
+    /// least one.
     pub fn has_idle_backlog(&self) -> bool {
         let database = self.database();
         let live = database.live.read();
         !live.queue.is_empty()
             && live.queue.iter().all(|step| {
-                step.block.as_ref().is_some_and(|it| it.block.transactions.is_empty())
+                step.block.as_ref().is_some_and(|committed| committed.block.transactions.is_empty())
                     && step.pool.is_empty()
                     && step.settings.is_none()
                     && step.development.is_none()
@@ -112,7 +112,7 @@ impl Store {
         self.search(Wanted::Logs(query), query.from..query.to.saturating_add(1), Order::Ascending)
     }
 
-    /// Searches the kept blocks of a range for those in which an account sends or receives a
+    /// Searches the retained blocks of a range for those in which an account sends or receives a
     /// transaction, is created, emits a log, or is changed by code.
     pub fn blocks_with_account(
         &self,
@@ -123,7 +123,7 @@ impl Store {
         self.search(Wanted::Account(address), blocks, order)
     }
 
-    /// Searches the kept blocks of a range for those with a transaction from an account, in
+    /// Searches the retained blocks of a range for those with a transaction from an account, in
     /// ascending order.
     pub fn blocks_with_sender(
         &self,
@@ -134,8 +134,8 @@ impl Store {
     }
 
     /// Returns consecutive blocks on disk from the start of a range: as many as fit into
-    /// `bytes_max`, and the first in any case. They end early at the last block on disk and before
-    /// a damaged one.
+    /// `bytes_max`, but at least one. The result ends early at the last block on disk and before a
+    /// damaged one.
     ///
     /// # Errors
     /// The first block is pruned or damaged.
@@ -147,13 +147,13 @@ impl Store {
         self.database().chain.blocks.records(blocks, bytes_max)
     }
 
-    /// The blocks that this store would keep and does not have, because it joined without them or
-    /// once kept fewer.
+    /// Returns the range of old blocks that this store should retain but lacks, because it joined
+    /// the cluster without them or used to have a shorter retention.
     pub fn missing_blocks(&self) -> Result<Range<u64>, StorageError> {
         self.database().missing_blocks()
     }
 
-    /// Whether blocks are missing that other members may still supply.
+    /// Returns whether old blocks are missing that other members may still supply.
     pub fn awaits_older_blocks(&self) -> bool {
         self.database().awaits_older_blocks()
     }
@@ -172,12 +172,12 @@ impl Store {
         self.database().chain.blocks.prepend(records)
     }
 
-    /// Does one step of background work on the blocks: it prunes, seals, indexes or merges for a
-    /// fraction of a second. Returns whether there was any to do. After an error nothing is lost,
-    /// and the call may be repeated.
+    /// Performs one step of background maintenance on the stored blocks: it prunes, seals, indexes
+    /// or merges for a fraction of a second. Returns whether there was any work. After an error
+    /// nothing is lost, and the call may be repeated.
     pub fn maintain_blocks(&self, sealing: Sealing) -> Result<bool, StorageError> {
         let database = self.database();
-        // A transfer or a backup may be reading the oldest blocks.
+        // A state transfer or a backup may be reading the oldest blocks.
         let is_held = database.history_holds.load(Ordering::Acquire) > 0;
         database.chain.blocks.maintain(sealing, if is_held { 0 } else { database.stored_from() })
     }
@@ -187,13 +187,14 @@ impl Store {
     /// [`Self::maintain_blocks`] rebuilds the index.
     pub fn scrub_blocks(
         &self,
-        at: &mut BlockScrub,
+        cursor: &mut BlockScrub,
         damage: &mut Vec<Damage>,
     ) -> Result<bool, StorageError> {
-        self.database().chain.blocks.scrub(at, damage)
+        self.database().chain.blocks.scrub(cursor, damage)
     }
 
-    /// The number of blocks that reads and scrubs have found damaged and that are not healed yet.
+    /// Returns the number of blocks that reads and scrubs have found damaged and that are not
+    /// repaired yet.
     pub fn damaged_block_count(&self) -> usize {
         self.database().chain.blocks.damaged_count()
     }
@@ -211,7 +212,7 @@ impl Store {
         order: Order,
     ) -> Result<BlockSearch, StorageError> {
         let database = self.database();
-        // Memory first: a block that leaves it is on disk by then.
+        // Read memory first: a block is evicted only after it is on disk, so none is missed.
         let (head, queued) = {
             let live = database.live.read();
             (live.head.number, live.queue.iter().filter_map(|step| step.block.clone()).collect())
@@ -225,10 +226,10 @@ impl Maintenance {
     /// Verifies all blocks and the whole index, and returns the corruption found. `progress`
     /// receives the next block number.
     pub fn scrub_blocks(&self, progress: impl Fn(u64)) -> Result<Vec<Damage>, StorageError> {
-        let mut at = BlockScrub::default();
+        let mut cursor = BlockScrub::default();
         let mut damage = Vec::new();
-        while self.chain.blocks.scrub(&mut at, &mut damage)? {
-            progress(at.block);
+        while self.chain.blocks.scrub(&mut cursor, &mut damage)? {
+            progress(cursor.block);
         }
         Ok(damage)
     }
@@ -236,13 +237,13 @@ impl Maintenance {
     /// Repairs the damage that [`Self::scrub_blocks`] found: fetches blocks from `source` and
     /// rebuilds the index from the blocks. Returns the number of repaired blocks.
     pub fn repair_blocks(&self, source: &mut BlockSource<'_>) -> Result<u64, StorageError> {
-        let healed = self.chain.blocks.heal(source)?;
+        let repaired = self.chain.blocks.heal(source)?;
         while self.chain.blocks.maintain(Sealing::Full, 0)? {}
-        Ok(healed)
+        Ok(repaired)
     }
 
-    /// As [`Self::repair_blocks`], from a backup. A snapshot file of an earlier release supplies no
-    /// blocks.
+    /// Repairs damaged blocks like [`Self::repair_blocks`], with the copies in a backup. A snapshot
+    /// file of an earlier release supplies no blocks.
     pub fn repair_blocks_from(&self, backup: &Path) -> Result<u64, StorageError> {
         let mut backup = Backup::open(backup)?;
         let mut copies = BTreeMap::new();
@@ -270,8 +271,8 @@ impl Database {
         Ok(self.stored_from().clamp(self.genesis.header.number + 1, end)..end)
     }
 
-    /// Fails for a block that `blocks_kept` leaves out. Its segment may still be there, but clients
-    /// see one clear limit.
+    /// Fails for a block that is older than the configured retention. Its segment may still be on
+    /// disk, but clients should see one consistent limit.
     pub(super) fn check_retained(&self, number: u64) -> Result<(), StorageError> {
         let first = self.retained_from();
         if (self.genesis.header.number + 1..first).contains(&number) {
@@ -280,8 +281,8 @@ impl Database {
         Ok(())
     }
 
-    /// The lowest block that is served. A block whose state is kept stays: the chain can be unwound
-    /// to it.
+    /// Returns the lowest block within the configured retention. A block whose state is retained is
+    /// always included, because the chain can be unwound to it.
     fn retained_from(&self) -> u64 {
         if self.options.blocks_kept == u64::MAX {
             return 0;
@@ -290,7 +291,8 @@ impl Database {
         end.saturating_sub(self.options.blocks_kept).min(self.oldest_state())
     }
 
-    /// The lowest block that stays on disk.
+    /// Returns the lowest block that must stay on disk, including the ancestors that `BLOCKHASH`
+    /// can read.
     fn stored_from(&self) -> u64 {
         self.retained_from().saturating_sub(BLOCK_HASH_WINDOW)
     }

@@ -8,10 +8,11 @@ use alloy_primitives::{Address, B256, U256, map::B256Map};
 use blockraft_primitives::{AccountChange, AccountDiff, SlotChange, StateDiff, StateError};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Accounts that changed, with their changed slots.
+/// A set of changed accounts, each with its changed slots.
 #[derive(Debug, Default)]
 struct Keys {
     accounts: BTreeMap<Address, BTreeSet<U256>>,
+    /// Total number of accounts and slots.
     count: usize,
 }
 
@@ -32,7 +33,7 @@ impl Database {
                 if wiped.is_empty() {
                     break;
                 }
-                // Their changes stand, but a later wipe may have ended them.
+                // This block is not reverted, but a later wipe may have deleted its slots.
                 keys.add_slots_of(&block.diff, &wiped);
                 keys.check(key_limit, number, number + 1)?;
                 continue;
@@ -57,17 +58,17 @@ impl Database {
         key_limit: usize,
     ) -> Result<(), StateError> {
         for (index, shard) in self.shards.iter().enumerate() {
-            let mut enumerate: Vec<B256> = wiped.keys().copied().collect();
-            enumerate
+            let mut wiped_here: Vec<B256> = wiped.keys().copied().collect();
+            wiped_here
                 .retain(|hashed| crate::state::shard::shard_of(hashed, self.shards.len()) == index);
-            enumerate.sort_unstable();
-            let mut over = Ok(());
-            shard.changes_after(number, &enumerate, &mut |found| {
-                let reached = match found {
+            wiped_here.sort_unstable();
+            let mut limit_check = Ok(());
+            shard.changes_after(number, &wiped_here, &mut |item| {
+                let reached = match item {
                     ScanItem::Slot(account, slot) => {
                         keys.add_slot(wiped[&account], slot);
-                        // The wipe is of the newest blocks: nothing older is within the limit
-                        // either.
+                        // The wipe is in the newest blocks, so if it exceeds the limit, every older
+                        // block does too.
                         self.live.read().head.number
                     }
                     ScanItem::Change(reached, address, slot) => {
@@ -78,10 +79,10 @@ impl Database {
                         reached
                     }
                 };
-                over = keys.check(key_limit, number, reached);
-                over.is_ok()
+                limit_check = keys.check(key_limit, number, reached);
+                limit_check.is_ok()
             })?;
-            over?;
+            limit_check?;
         }
         Ok(())
     }
@@ -117,7 +118,9 @@ impl Keys {
 
     fn add_slots_of(&mut self, diff: &StateDiff, wiped: &B256Map<Address>) {
         let accounts = diff.accounts.iter().filter(|account| !account.storage.is_empty());
-        for account in accounts.filter(|a| wiped.contains_key(&hash_address(&a.address))) {
+        for account in
+            accounts.filter(|candidate| wiped.contains_key(&hash_address(&candidate.address)))
+        {
             for change in &account.storage {
                 self.add_slot(account.address, change.slot);
             }
@@ -137,8 +140,9 @@ impl Keys {
         self.count += usize::from(slots.insert(slot));
     }
 
-    /// Too many keys count as history that is not kept: `reached` is the oldest block whose changes
-    /// were added, so its own state is out of reach and that of later ones may not be.
+    /// Reports the requested state as pruned if there are more than `limit` keys. `reached` is the
+    /// oldest block whose changes were added: its state is out of reach, while that of later blocks
+    /// may not be.
     fn check(&self, limit: usize, requested: u64, reached: u64) -> Result<(), StateError> {
         if self.count > limit {
             return Err(StateError::Pruned { requested, oldest: reached });

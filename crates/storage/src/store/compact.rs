@@ -11,18 +11,18 @@ use serde::Serialize;
 use signet_libmdbx::SyncMode;
 use std::path::Path;
 
-/// The folder in which an environment is copied, within its own.
+/// Name of the temporary subfolder into which an MDBX environment is copied.
 const COPY: &str = "compact.tmp";
 /// Bytes that one MDBX transaction of the copy writes.
 const COPIED_AT_ONCE: usize = 64 << 20;
 
-/// The space that chain and state take on the disk, bytes.
+/// Disk usage of the chain and state before and after a compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Compaction {
-    /// The size before the compaction.
+    /// Disk usage before the compaction, in bytes.
     pub bytes_before: u64,
-    /// The size after the compaction.
+    /// Disk usage after the compaction, in bytes.
     pub bytes_after: u64,
 }
 
@@ -37,7 +37,8 @@ pub fn compact(datadir: &Path, progress: impl Fn(&str)) -> Result<Compaction, St
     let store = Store::open_with(datadir, options)?;
     let generation = store.database().generation.clone();
     let lock = store.inner.lock.clone();
-    let shards = (0..usize::from(store.genesis().options.shards)).map(|at| generation.shard(at));
+    let shards =
+        (0..usize::from(store.genesis().options.shards)).map(|index| generation.shard(index));
     let environments: Vec<_> = [(generation.chain(), CHAIN_TABLES)]
         .into_iter()
         .chain(shards.map(|p| (p, ALL_SHARD_TABLES)))
@@ -71,8 +72,8 @@ pub fn compact(datadir: &Path, progress: impl Fn(&str)) -> Result<Compaction, St
     Ok(Compaction { bytes_before, bytes_after: size() })
 }
 
-/// Copies all tables in the order of their keys, which fills every page. Both are closed when this
-/// returns.
+/// Copies the tables of an MDBX environment in key order, which fills every page. Source and target
+/// are closed when this returns.
 fn copy_environment(
     from: &Path,
     to: &Path,
@@ -80,31 +81,31 @@ fn copy_environment(
     options: StoreOptions,
 ) -> Result<(), StorageError> {
     let source = Env::open(from, tables, SyncMode::Durable, options.map_bytes_max)?;
-    let read = source.read()?;
-    disk::require(from, table_bytes(&read, tables)? + LEADER_DISK_BYTES_MIN)?;
-    copy_tables(&read, to, tables, options, &|| Ok(()))
+    let read_tx = source.read()?;
+    disk::require(from, table_bytes(&read_tx, tables)? + LEADER_DISK_BYTES_MIN)?;
+    copy_tables(&read_tx, to, tables, options, &|| Ok(()))
 }
 
-/// The space that a copy of these tables takes at most.
-pub(crate) fn table_bytes(read: &ReadTx<'_>, tables: &[Table]) -> Result<u64, StorageError> {
-    tables.iter().map(|table| read.table_size(*table).map(|size| size.bytes)).sum()
+/// Returns an upper bound on the bytes that a copy of these tables takes.
+pub(crate) fn table_bytes(read_tx: &ReadTx<'_>, tables: &[Table]) -> Result<u64, StorageError> {
+    tables.iter().map(|table| read_tx.table_size(*table).map(|size| size.bytes)).sum()
 }
 
-/// Writes tables to a new environment, durably. `proceed` runs before each MDBX transaction, and
-/// its error ends the copy.
+/// Writes tables to a new environment, durably. `check_cancelled` runs before each MDBX
+/// transaction, and its error aborts the copy.
 pub(crate) fn copy_tables<E: From<StorageError>>(
-    read: &ReadTx<'_>,
+    read_tx: &ReadTx<'_>,
     to: &Path,
     tables: &[Table],
     options: StoreOptions,
-    proceed: &dyn Fn() -> Result<(), E>,
+    check_cancelled: &dyn Fn() -> Result<(), E>,
 ) -> Result<(), E> {
     let target = Env::open(to, tables, SyncMode::Durable, options.map_bytes_max)?;
     for &table in tables {
-        let mut rows = read.cursor(table)?;
+        let mut rows = read_tx.cursor(table)?;
         let mut next = rows.first()?;
         while next.is_some() {
-            proceed()?;
+            check_cancelled()?;
             let tx = target.write()?;
             let mut cursor = tx.cursor(table)?;
             let mut bytes = 0;

@@ -8,22 +8,23 @@ use crate::{
     state::{
         overlay::Overlay,
         shard::{
-            Change, Shard,
+            Shard,
             diffs::{BlockDiff, Direction, read_diffs},
             hash_address, shard_of,
         },
     },
-    store::{fork::ForkBase, genesis, trie::TrieTable, unwind::Unwinds},
+    store::{genesis, trie_table::TrieTable, unwind_tracker::Unwinds},
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U256};
-use blockraft_keccak::hash_all;
 use blockraft_primitives::{
     Account, AppliedPosition, ClusterGenesis, CommittedBlock, SealedBlock, StateDiff, StateError,
+    StateReader,
 };
 use parking_lot::{Mutex, RwLock};
 use std::{
     collections::VecDeque,
+    fmt,
     ops::RangeInclusive,
     sync::{
         Arc, OnceLock,
@@ -31,8 +32,8 @@ use std::{
     },
 };
 
-/// One generation of chain and state. A snapshot that is installed makes a new one; readers keep
-/// the one they have.
+/// The blocks and state of one generation, on disk and in memory. Installing a state transfer or a
+/// backup creates a new one, while existing readers continue on the old one.
 #[derive(Debug)]
 pub(crate) struct Database {
     pub(crate) generation: Generation,
@@ -50,21 +51,21 @@ pub(crate) struct Database {
     pub(crate) oldest: AtomicU64,
     /// Held while the environments are written, and while they must all stay at the same block.
     pub(crate) writer: Mutex<()>,
-    /// The target blocks of past unwinds.
+    /// Records past unwinds, so that views can detect that their block was removed.
     pub(crate) unwinds: Unwinds,
-    /// The number of transfers and backups that read this generation. No history is pruned while
-    /// there is one.
+    /// The number of state transfers and backups that are reading this generation. No history is
+    /// pruned unless it is zero.
     pub(crate) history_holds: AtomicU64,
     /// The state of the chain that a fork continues.
     pub(crate) base: OnceLock<ForkBase>,
     /// The log that the queued steps come from. No step is persisted before its entry is durable
     /// there.
     pub(crate) log: OnceLock<RaftLog>,
-    /// Keeps other processes away as long as an environment is open.
+    /// Locks the data directory against other processes while an MDBX environment is open.
     _lock: Arc<DirLock>,
 }
 
-/// The present state of the state machine.
+/// The state machine's head block and applied position, with the steps that are not yet persisted.
 #[derive(Debug)]
 pub(crate) struct CurrentState {
     pub(crate) head: Arc<Sealed<Header>>,
@@ -74,8 +75,18 @@ pub(crate) struct CurrentState {
     pub(crate) backlog: Backlog,
 }
 
+/// The state of the chain that a fork continues.
+#[derive(Clone)]
+pub(crate) struct ForkBase(pub(crate) Arc<dyn StateReader>);
+
+impl fmt::Debug for ForkBase {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ForkBase")
+    }
+}
+
 impl Database {
-    /// Writes block 0 and its state into a generation that does not exist.
+    /// Creates a new generation with the genesis block and its state.
     pub(crate) fn create(
         generation: &Generation,
         genesis: &ClusterGenesis,
@@ -98,7 +109,7 @@ impl Database {
         let chain = Chain::open(&generation.chain(), options)?;
         let block =
             CommittedBlock { block: Arc::new(block), diff: Arc::default(), access_list: None };
-        chain.write(&[&block], &[], (None, None), &meta)
+        chain.write(&[&block], &[], None, None, &meta)
     }
 
     /// Opens a generation and unwinds any shard that is ahead of the chain.
@@ -109,10 +120,10 @@ impl Database {
         lock: Arc<DirLock>,
     ) -> Result<Self, StorageError> {
         let chain = Chain::open(&generation.chain(), options)?;
-        let place = || generation.chain_file().display().to_string();
+        let location = || generation.chain_file().display().to_string();
         let meta = chain
             .meta()?
-            .ok_or_else(|| StorageError::beyond_repair(place(), "the chain is empty"))?;
+            .ok_or_else(|| StorageError::beyond_repair(location(), "the chain is empty"))?;
         if meta.genesis != genesis.hash() {
             return Err(StorageError::AnotherGenesis {
                 datadir: generation.root,
@@ -123,20 +134,20 @@ impl Database {
         if meta.shards != genesis.options.shards {
             let problem =
                 format!("{} state shards, expected {}", meta.shards, genesis.options.shards);
-            return Err(StorageError::corrupt(place(), problem));
+            return Err(StorageError::corrupt(location(), problem));
         }
         let count = usize::from(meta.shards);
         let mut shards = Vec::with_capacity(count);
         let mut oldest = 0;
         for index in 0..count {
-            let (shard, oldest_here) = open_shard(&generation, index, &meta, options)?;
-            oldest = oldest.max(oldest_here);
+            let (shard, shard_oldest) = open_shard(&generation, index, &meta, options)?;
+            oldest = oldest.max(shard_oldest);
             shards.push(shard);
         }
         let header = chain.header(meta.head.0)?;
         let head = header.filter(|header| header.hash() == meta.head.1);
-        let head =
-            head.ok_or_else(|| StorageError::beyond_repair(place(), "the head block is missing"))?;
+        let head = head
+            .ok_or_else(|| StorageError::beyond_repair(location(), "the head block is missing"))?;
         // Most requests are for the head. If its body cannot be read, they report that.
         let mut recent = RecentBlocks::default();
         if let Ok(Some(block)) = chain.blocks.block(head.number) {
@@ -169,7 +180,7 @@ impl Database {
         })
     }
 
-    /// See [`crate::Store::apply`].
+    /// Applies a step in memory and queues it for persisting. See [`crate::Store::apply`].
     pub(crate) fn apply(&self, step: AppliedStep) {
         let step = Arc::new(step);
         if let Some(committed) = &step.block {
@@ -189,8 +200,8 @@ impl Database {
             live.backlog.keys += committed.diff.key_count();
         }
         live.applied = step.applied.clone();
-        // Each development state is whole: a run of commands keeps only its last one. A writer
-        // counts on the steps that it took.
+        // Each step holds the complete development state, so of consecutive commands only the last
+        // is queued. This is skipped during a write, which relies on its steps staying queued.
         let is_command = |step: &AppliedStep| {
             step.development.is_some() && step.block.is_none() && step.settings.is_none()
         };
@@ -202,12 +213,13 @@ impl Database {
         live.queue.push_back(step);
     }
 
-    /// See [`crate::Store::reverse_diff`].
+    /// Returns the diff that reverts a persisted block. See [`crate::Store::reverse_diff`].
     pub(crate) fn reverse_diff(&self, number: u64) -> Result<StateDiff, StateError> {
         Ok(self.diffs(number..=number, 0, Direction::Reverse, None)?.swap_remove(0).diff)
     }
 
-    /// Returns the diffs of the first of `blocks`: at least one, and about `key_count` keys.
+    /// Returns the state diffs of a prefix of `blocks`: at least one diff, and about `key_count`
+    /// keys in total.
     pub(crate) fn diffs(
         &self,
         blocks: RangeInclusive<u64>,
@@ -225,7 +237,7 @@ impl Database {
         read_diffs(&self.shards, blocks, key_count, direction, prefetcher)
     }
 
-    /// The first block after proof of work; `None` where there is none yet.
+    /// Returns the first proof-of-stake block, or `None` if there is none yet.
     pub(crate) fn merge_block(&self) -> Result<Option<u64>, StorageError> {
         let missing = || StorageError::corrupt("headers", "a block is missing");
         let is_merged = |number| {
@@ -233,8 +245,8 @@ impl Database {
             Ok::<_, StorageError>(header.difficulty.is_zero())
         };
         // Block 0 may have any difficulty. After it, a difficulty of zero stays zero.
-        let (mut first, mut end) =
-            (self.chain.blocks.range()?.start, self.durable.read().head.0 + 1);
+        let mut first = self.chain.blocks.range()?.start;
+        let mut end = self.durable.read().head.0 + 1;
         let head = end - 1;
         while first < end {
             let middle = first + (end - first) / 2;
@@ -251,7 +263,7 @@ impl Database {
         self.oldest.load(Ordering::Acquire)
     }
 
-    /// Whether a view at this block can be given.
+    /// Fails unless the state at this block is available.
     pub(crate) fn check_height(&self, number: u64) -> Result<(), StateError> {
         if number > self.live.read().head.number {
             return Err(StateError::UnknownBlock(number));
@@ -288,10 +300,10 @@ impl Database {
         self.shard(&hashed).slot_at(&hashed, &crate::state::shard::hash_slot(slot), number)
     }
 
-    /// See [`blockraft_primitives::StateReader::has_storage`].
+    /// Returns whether an account has storage at a block. See [`StateReader::has_storage`].
     pub(crate) fn has_storage(&self, address: &Address, number: u64) -> Result<bool, StateError> {
-        if let Some(answer) = self.overlay.has_storage(address, number) {
-            return Ok(answer);
+        if let Some(has_storage) = self.overlay.has_storage(address, number) {
+            return Ok(has_storage);
         }
         let hashed = hash_address(address);
         self.shard(&hashed).has_storage_at(&hashed, number)
@@ -307,7 +319,7 @@ impl Database {
         })
     }
 
-    /// See [`crate::Store::code`].
+    /// Returns the bytecode with this hash, or `None` if it is unknown.
     pub(crate) fn known_code(&self, hash: &B256) -> Result<Option<Bytes>, StateError> {
         if *hash == KECCAK256_EMPTY {
             return Ok(Some(Bytes::new()));
@@ -347,8 +359,8 @@ impl Database {
         self.chain.blocks.block(number)
     }
 
-    /// See [`crate::Store::access_list`]. Checks memory first, because a list is evicted only after
-    /// it is persisted.
+    /// Returns a block's RLP-encoded BAL, as [`crate::Store::access_list`] describes. Checks memory
+    /// first, because a list is evicted only after it is persisted.
     pub(crate) fn access_list(&self, number: u64) -> Result<Option<Bytes>, StorageError> {
         {
             let live = self.live.read();
@@ -379,8 +391,8 @@ impl Database {
     }
 }
 
-/// Opens an existing shard and brings it to the chain's head. Also returns the oldest block that it
-/// can show.
+/// Opens an existing shard and brings it to the chain's head. Also returns the oldest block whose
+/// state it has.
 pub(crate) fn open_shard(
     generation: &Generation,
     index: usize,
@@ -406,11 +418,13 @@ pub(crate) fn open_shard(
     })
 }
 
-/// Brings a shard to the chain's head; returns the oldest block that it can show.
+/// Unwinds a shard to the chain's head if it is ahead, and returns the oldest block whose state it
+/// has.
 fn recover(shard: &Shard, index: usize, head: (u64, B256)) -> Result<u64, StorageError> {
-    let place = || format!("state shard {index}");
+    let location = || format!("state shard {index}");
     let (number, hash) = head;
-    let marker = shard.marker()?.ok_or_else(|| StorageError::corrupt(place(), "has no marker"))?;
+    let marker =
+        shard.marker()?.ok_or_else(|| StorageError::corrupt(location(), "has no marker"))?;
     if marker.number < number {
         return Err(StorageError::ShardBehind {
             path: shard.env().path().join(DATA_FILE),
@@ -429,68 +443,7 @@ fn recover(shard: &Shard, index: usize, head: (u64, B256)) -> Result<u64, Storag
         shard.unwind(number, hash)?;
     } else if marker.hash != hash {
         let problem = format!("is at block {number} {}, expected {hash}", marker.hash);
-        return Err(StorageError::corrupt(place(), problem));
+        return Err(StorageError::corrupt(location(), problem));
     }
     Ok(marker.oldest)
-}
-
-/// The diffs of a range of blocks, with the hashes of their addresses and slots.
-#[derive(Debug)]
-pub(crate) struct HashedDiffs<'a> {
-    blocks: Vec<(u64, &'a StateDiff)>,
-    addresses: Vec<B256>,
-    slots: Vec<B256>,
-}
-
-/// The writes of several blocks to one shard.
-#[derive(Debug, Default)]
-pub(crate) struct ShardWork<'a> {
-    /// Sorted by hashed address and block.
-    pub(crate) changes: Vec<Change<'a>>,
-    /// Sorted by hash, no duplicates.
-    pub(crate) codes: Vec<(B256, &'a Bytes)>,
-}
-
-impl<'a> HashedDiffs<'a> {
-    /// Hashes many keys at once: each is needed once, and one by one takes twice as long.
-    pub(crate) fn new(blocks: Vec<(u64, &'a StateDiff)>) -> Self {
-        let accounts = || blocks.iter().flat_map(|(_, diff)| &diff.accounts);
-        let addresses: Vec<Address> = accounts().map(|account| account.address).collect();
-        let slots: Vec<U256> =
-            accounts().flat_map(|account| &account.storage).map(|change| change.slot).collect();
-        let addresses =
-            hash_all(&addresses, |address, out| out.extend_from_slice(address.as_slice()));
-        let slots = hash_all(&slots, |slot, out| out.extend_from_slice(&slot.to_be_bytes::<32>()));
-        Self { blocks, addresses, slots }
-    }
-
-    /// Divides them among shards.
-    pub(crate) fn divide(&self, shard_count: usize) -> Vec<ShardWork<'_>> {
-        let mut work: Vec<ShardWork<'_>> = (0..shard_count).map(|_| ShardWork::default()).collect();
-        let mut addresses = self.addresses.iter();
-        let mut slots = &self.slots[..];
-        for &(number, diff) in &self.blocks {
-            for account in &diff.accounts {
-                let hashed = *addresses.next().expect("one for each account");
-                let own;
-                (own, slots) = slots.split_at(account.storage.len());
-                let change = Change { hashed, number, diff: account, slots: own };
-                work[shard_of(&hashed, shard_count)].changes.push(change);
-            }
-            for code in &diff.codes {
-                let hash = alloy_primitives::keccak256(code);
-                work[shard_of(&hash, shard_count)].codes.push((hash, code));
-            }
-        }
-        work
-    }
-}
-
-impl ShardWork<'_> {
-    /// Brings it into the order in which it is written.
-    pub(crate) fn sort(&mut self) {
-        self.changes.sort_unstable_by_key(|change| (change.hashed, change.number));
-        self.codes.sort_unstable_by_key(|(hash, _)| *hash);
-        self.codes.dedup_by_key(|(hash, _)| *hash);
-    }
 }

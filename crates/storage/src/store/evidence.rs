@@ -12,7 +12,9 @@ impl Store {
         let folder = self.dir().create_evidence_folder()?;
         let paths = datadir::list(&folder)?;
         let names = paths.iter().filter_map(|path| path.file_name()?.to_str());
-        if names.filter(|it| !it.starts_with(LOG_TAIL_PREFIX)).count() >= EVIDENCE_FILE_COUNT_MAX {
+        if names.filter(|file_name| !file_name.starts_with(LOG_TAIL_PREFIX)).count()
+            >= EVIDENCE_FILE_COUNT_MAX
+        {
             return Ok(None);
         }
         let path = folder.join(name);

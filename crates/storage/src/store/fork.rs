@@ -1,31 +1,21 @@
-//! The store of a fork: its base, and the change to another chain.
+//! The store's support for forks of another chain: base values, and the reset to a new genesis.
 
-use super::{Inner, Store, database::Database};
+use super::{
+    Inner, Store,
+    database::{Database, ForkBase},
+};
 use crate::{AppliedStep, StateView, StorageError, datadir::DataDir};
 use alloy_primitives::{Address, B256, Bytes};
 use blockraft_primitives::{BaseValue, ClusterGenesis, StateError, StateReader};
-use std::{
-    fmt,
-    sync::{Arc, Weak},
-};
+use std::sync::{Arc, Weak};
 
-/// The state of the chain that a fork continues.
-#[derive(Clone)]
-pub(crate) struct ForkBase(pub(crate) Arc<dyn StateReader>);
-
-impl fmt::Debug for ForkBase {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("ForkBase")
-    }
-}
-
-/// Reads the base values that a store holds. The store holds its base, so this does not keep the
-/// store open.
+/// Reads the values of a fork's upstream state that are stored locally. It holds a weak reference,
+/// because the store in turn owns the fork's base.
 #[derive(Debug)]
 pub struct StoredBaseValues(Weak<Inner>);
 
 impl StoredBaseValues {
-    /// Returns the value of a key, if the log has brought one.
+    /// Returns the base value of a key, if a log entry has stored one.
     pub fn get(&self, key: &B256) -> Result<Option<Bytes>, StateError> {
         let closed = || StateError::Remote("the node is stopping".to_owned());
         let store = Store { inner: self.0.upgrade().ok_or_else(closed)? };
@@ -34,19 +24,18 @@ impl StoredBaseValues {
 }
 
 impl Store {
-    /// Returns the reader of what [`Self::add_base_values`] has written.
+    /// Returns a reader of the base values that [`Self::add_base_values`] has written.
     pub fn base_values(&self) -> StoredBaseValues {
         StoredBaseValues(Arc::downgrade(&self.inner))
     }
 
-    /// Returns about `bytes_max` of the base values that the log has brought: those with the lowest
-    /// keys.
+    /// Returns the stored base values with the lowest keys, about `bytes_max` bytes in total.
     pub fn first_base_values(&self, bytes_max: usize) -> Result<Vec<BaseValue>, StorageError> {
         Ok(self.database().chain.base_values(&B256::ZERO, bytes_max)?.0)
     }
 
-    /// Adds the values whose keys have none, durably. By the thread that calls [`Self::apply`]
-    /// alone, before the entry's step.
+    /// Durably stores base values, skipping keys that already have one. Only the thread that calls
+    /// [`Self::apply`] may call this, before it applies the entry's step.
     pub fn add_base_values(&self, values: &[BaseValue]) -> Result<(), StorageError> {
         self.database().chain.add_base_values(values)
     }
@@ -65,15 +54,15 @@ impl Store {
         self.genesis().options.fork.as_ref().is_some_and(|forked| forked.first_hashes.is_some())
     }
 
-    /// Makes views read `base` wherever the store has neither a value nor a mark. Called once,
-    /// before the first view.
+    /// Sets the upstream state that views fall back to for keys that were neither written nor
+    /// deleted locally. It must be called once, before the first view is created.
     pub fn set_base(&self, base: Arc<dyn StateReader>) {
         self.database().base.set(ForkBase(base)).expect("a chain has one base");
     }
 
-    /// Replaces the chain by a new one, on which `step` is applied. By the thread that calls
-    /// [`Self::apply`] alone. A durable directory gets the new genesis file together with the new
-    /// chain, whenever the process dies.
+    /// Replaces the chain with a new one that starts at `genesis`, and applies `step` to it. Only
+    /// the thread that calls [`Self::apply`] may call this. In a durable directory, the genesis
+    /// file and the chain are replaced atomically, even across a crash.
     pub fn restart(
         &self,
         genesis: ClusterGenesis,
@@ -82,8 +71,8 @@ impl Store {
     ) -> Result<(), StorageError> {
         let inner = &self.inner;
         self.discard_download()?;
-        // The next number is skipped, because a transfer may be writing or removing that generation
-        // on another thread.
+        // The next number is skipped, because a state transfer may be writing or removing that
+        // generation on another thread.
         let generation = inner.dir.generation(self.next_generation().number + 1);
         generation.remove()?;
         Database::create(&generation, &genesis, inner.options)?;
@@ -91,11 +80,11 @@ impl Store {
             DataDir::new(&generation.root).write_genesis(&genesis)?;
         }
         let genesis = Arc::new(ClusterGenesis { accounts: Arc::default(), ..genesis });
-        let mut new =
+        let mut database =
             Database::open(generation, genesis.clone(), inner.options, inner.lock.clone())?;
-        new.base = base.map(ForkBase).map(Into::into).unwrap_or_default();
-        new.apply(step);
-        new.persist()?;
-        self.install(self.stage_database(new, genesis)?)
+        database.base = base.map(ForkBase).map(Into::into).unwrap_or_default();
+        database.apply(step);
+        database.persist()?;
+        self.install(self.stage_database(database, genesis)?)
     }
 }

@@ -4,13 +4,13 @@ use crate::{
     StorageError, StoreOptions,
     datadir::Generation,
     state::shard::{Marker, Shard},
-    store::database::HashedDiffs,
+    store::hashed_diffs::HashedDiffs,
 };
 use alloy_primitives::{B256, keccak256};
 use blockraft_primitives::{AccountDiff, ClusterGenesis, StateDiff};
 use std::cmp::Reverse;
 
-/// Slots of one account that are written together.
+/// Maximum number of one account's genesis slots that are written in one batch.
 const PART_SLOT_COUNT: usize = 1 << 16;
 
 /// Creates the shards at `indices` with the accounts of the genesis. The accounts are written part
@@ -41,14 +41,14 @@ pub(crate) fn write_state(
     Ok(())
 }
 
-/// Takes the slots of large contracts out of a diff, into diffs of their own. These follow the
-/// table's order, so that no page is written again and again.
-fn split_storage(mut whole: StateDiff) -> impl Iterator<Item = StateDiff> {
-    for large in whole.accounts.iter_mut().filter(|account| account.storage.len() > PART_SLOT_COUNT)
+/// Splits the storage of large contracts off a diff, into separate diffs. These follow the table's
+/// key order, so that no page is rewritten repeatedly.
+fn split_storage(mut diff: StateDiff) -> impl Iterator<Item = StateDiff> {
+    for large in diff.accounts.iter_mut().filter(|account| account.storage.len() > PART_SLOT_COUNT)
     {
         large.storage.sort_by_cached_key(|change| Reverse(keccak256(B256::from(change.slot))));
     }
-    let mut rest = Some(whole);
+    let mut rest = Some(diff);
     std::iter::from_fn(move || {
         let mut accounts = rest.as_mut()?.accounts.iter_mut();
         let Some(large) = accounts.find(|account| account.storage.len() > PART_SLOT_COUNT) else {

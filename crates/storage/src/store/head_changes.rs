@@ -1,25 +1,27 @@
-//! Changes of the head that take several steps, as one step for clients.
+//! Makes a multi-step change of the head, such as a reorg, appear atomic to clients.
 //!
-//! A reader looks at a counter before and after its read: odd while the head changes, another
-//! number after it has.
+//! As in a seqlock, a reader compares a counter before and after its read. The counter is odd
+//! during a change, and has a new value after it.
 
 use parking_lot::{Condvar, Mutex};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// How often a read runs that each time meets a change: the last result counts.
+/// Maximum attempts of a read that keeps overlapping with changes of the head. The last attempt's
+/// result is returned regardless.
 const READS_MAX: usize = 4;
 
-/// Hides the steps of a change of the head from readers.
+/// A seqlock that hides the intermediate steps of a change of the head from readers.
 #[derive(Debug, Default)]
 pub(crate) struct HeadChanges {
     /// Incremented when a change begins and when it ends, as in a seqlock.
     sequence: AtomicU64,
-    /// Height of the head before the change that is under way.
+    /// The head block number from before the change in progress, if there is one.
     before: Mutex<Option<u64>>,
     ended: Condvar,
 }
 
-/// A change under way. See [`crate::Store::begin_head_change`].
+/// Marks a multi-step change of the head as in progress until it is dropped. See
+/// [`crate::Store::begin_head_change`].
 #[derive(Debug)]
 pub struct HeadChangeGuard<'a>(&'a HeadChanges);
 
@@ -39,10 +41,7 @@ impl HeadChanges {
     }
 
     pub(crate) fn head_before(&self) -> Option<u64> {
-        match self.sequence.load(Ordering::Acquire) % 2 {
-            0 => None,
-            _ => *self.before.lock(),
-        }
+        if self.sequence.load(Ordering::Acquire) % 2 == 1 { *self.before.lock() } else { None }
     }
 
     pub(crate) fn read_stable<T>(&self, read: impl Fn() -> T) -> T {
@@ -75,11 +74,11 @@ mod tests {
     fn read_racing_with_a_head_change_is_retried() {
         let changes = HeadChanges::default();
         let reads = Cell::new(0);
-        let read = |meets: u32| {
+        let read = |racing_change_count: u32| {
             reads.set(0);
             changes.read_stable(|| {
                 reads.set(reads.get() + 1);
-                if reads.get() <= meets {
+                if reads.get() <= racing_change_count {
                     drop(changes.begin(1));
                 }
                 reads.get()

@@ -1,5 +1,5 @@
-//! The marker of a directory whose take-over came with an imported file. It is local: transfers and
-//! backups do not carry it.
+//! Marks a data directory whose chain was imported from a file after another cluster had taken it
+//! over. The marker is local: state transfers and backups do not include it.
 
 use crate::{
     StorageError, Store,
@@ -12,18 +12,18 @@ use std::{fs, path::PathBuf};
 const INHERITED: &str = "INHERITED";
 
 impl Store {
-    /// Records durably that another cluster made the chain's take-over.
+    /// Durably records that the imported chain was taken over by another cluster, not by this one.
     pub fn set_take_over_inherited(&self) -> Result<(), StorageError> {
         write_file(&self.inherited_file(), &[])
     }
 
-    /// Records that the next block above the head makes an inherited take-over this directory's
-    /// own.
+    /// Records the current head in the marker, so that the take-over stops counting as inherited
+    /// with the next block.
     pub fn claim_take_over(&self) -> Result<(), StorageError> {
         write_file(&self.inherited_file(), self.head_number().to_string().as_bytes())
     }
 
-    /// Removes the marker, if there is one.
+    /// Removes the marker of an inherited take-over, if there is one.
     pub fn clear_inherited_take_over(&self) -> Result<(), StorageError> {
         if !self.inherited_file().exists() {
             return Ok(());
@@ -32,8 +32,8 @@ impl Store {
         sync_dir(self.dir().root())
     }
 
-    /// Returns whether another cluster made the chain's take-over, and no block has been built here
-    /// since.
+    /// Returns whether the chain was taken over by another cluster, and no block has been built
+    /// here since.
     pub fn is_take_over_inherited(&self) -> bool {
         let path = self.inherited_file();
         let imported = fs::read_to_string(&path).ok().and_then(|text| text.parse::<u64>().ok());

@@ -35,7 +35,7 @@ use std::{
 /// The folder of the data directory in which shards are rebuilt.
 const REBUILT: &str = "repair.tmp";
 
-/// Bytes of log entries that a check holds at a time.
+/// Bytes of log entries that the log check reads at a time.
 const LOG_BYTES_CHECKED: usize = 4 << 20;
 
 /// A data directory that is open for checks and repairs.
@@ -53,28 +53,29 @@ pub struct Maintenance {
     /// The shards. A shard that cannot be opened is represented by its error, which is reported as
     /// damage.
     shards: Vec<Result<Shard, String>>,
-    /// Shards that [`Self::rebuild`] made, in the order of their numbers.
+    /// The shards that [`Self::rebuild`] has created, by shard index.
     rebuilt: Vec<Option<Shard>>,
     _lock: Arc<DirLock>,
 }
 
-/// Sizes of one environment.
+/// The file size and table sizes of one MDBX environment, or of the Raft log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct EnvironmentSize {
-    /// `log`, `chain` or `state-NN`.
+    /// The environment's name: `log`, `chain` or `state-NN`.
     pub name: String,
     /// Size of the file on disk, in bytes.
     pub file_bytes: u64,
-    /// The block that it has reached. `None` for the log and for an unreadable environment.
+    /// The last block written to the environment. `None` for the log and for an unreadable
+    /// environment.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub block: Option<u64>,
-    /// The oldest block whose state it can show.
+    /// The oldest block whose state the shard has.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub oldest_state: Option<u64>,
-    /// In the order of `tables.rs`.
+    /// The size of each table, in the order of `tables.rs`.
     pub tables: Vec<TableSizes>,
-    /// Why there are none.
+    /// The error that prevented reading the table sizes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
 }
@@ -144,12 +145,12 @@ impl Maintenance {
         &self.genesis
     }
 
-    /// The identity of the directory.
+    /// Returns the cluster id and node id that the data directory belongs to.
     pub fn identity(&self) -> &Identity {
         &self.identity
     }
 
-    /// Makes the directory that of a member of another cluster with the same chain.
+    /// Changes the directory's cluster id, so that it can join another cluster with the same chain.
     pub fn set_cluster(&mut self, cluster_id: B256) -> Result<(), StorageError> {
         let identity = Identity { cluster_id, ..self.identity };
         self.dir.write_identity(&identity)?;
@@ -167,29 +168,29 @@ impl Maintenance {
         &self.head
     }
 
-    /// The position of the state machine on disk.
+    /// Returns the position of the last log entry whose effects are persisted.
     pub fn applied(&self) -> &AppliedPosition {
         &self.meta.applied
     }
 
-    /// The hash of a block.
+    /// Returns the hash of a stored block.
     pub fn block_hash(&self, number: u64) -> Result<Option<B256>, StorageError> {
         self.chain.hash(number)
     }
 
-    /// State shards of this directory.
+    /// Returns the number of state shards.
     pub fn shard_count(&self) -> usize {
         self.shards.len()
     }
 
-    /// The shard of a partition.
+    /// Returns the index of the shard that holds a partition.
     pub fn shard_of(&self, partition: u8) -> usize {
         let mut hashed = B256::ZERO;
         hashed[0] = partition;
         shard_of(&hashed, self.shards.len())
     }
 
-    /// Sizes of all environments.
+    /// Returns the sizes of the Raft log, the chain and each state shard.
     pub fn sizes(&self) -> Vec<EnvironmentSize> {
         let (entries, log_bytes) = self.log.usage();
         let log = EnvironmentSize {
@@ -233,7 +234,7 @@ impl Maintenance {
     }
 
     /// Checks quickly for damage: shards that cannot be opened or are at another block than the
-    /// chain, the newest blocks, files of blocks that are missing or cut short, and log entries
+    /// chain, the newest blocks, block files that are missing or truncated, and log entries
     /// with a wrong checksum.
     pub fn check(&self) -> Vec<Damage> {
         let mut damage: Vec<Damage> = self
@@ -253,7 +254,8 @@ impl Maintenance {
         damage
     }
 
-    /// Checks that the log reaches the database, and reads its entries up to the first damaged one.
+    /// Checks that the log extends to the database's applied index, and reads its entries up to the
+    /// first damaged one.
     fn check_log(&self) -> Result<(), StorageError> {
         if let Some(applied) = self.meta.applied.position {
             self.log.check_reaches(applied.index)?;
@@ -268,9 +270,9 @@ impl Maintenance {
         Ok(())
     }
 
-    /// Reads one partition that may be damaged: `visit` gets the accounts with intact records, with
-    /// their slots, in order; many slots come in several calls. [`Self::check`] reports a shard
-    /// that cannot be opened.
+    /// Scans one partition of the state, which may be damaged. `visit` receives each intact account
+    /// with its slots, in key order; a large storage is split over several calls. [`Self::check`]
+    /// reports a shard that cannot be opened.
     pub fn scan_partition(
         &self,
         partition: u8,
@@ -295,7 +297,7 @@ impl Maintenance {
         self.readable_shard(shard).map(|shard| shard.check_counts(scanned)).unwrap_or_default()
     }
 
-    /// The snapshots that an earlier release left in this directory, newest first.
+    /// Returns the snapshot files that an earlier release left in this directory, newest first.
     pub fn snapshots(&self) -> Result<Vec<PathBuf>, StorageError> {
         let mut paths = snapshot::list(&self.dir)?;
         paths.reverse();
@@ -322,8 +324,8 @@ impl Maintenance {
             Some(file) => {
                 let expected = (self.genesis.hash(), self.meta.shards);
                 let meta = snapshot::load(file, None, &folder, expected, shards, self.options)?;
-                let known = self.chain.hash(meta.head.0)?;
-                if known.is_some_and(|known| known != meta.head.1) {
+                let stored_hash = self.chain.hash(meta.head.0)?;
+                if stored_hash.is_some_and(|stored_hash| stored_hash != meta.head.1) {
                     let problem = format!("its block {} is not the chain's", meta.head.0);
                     let place = format!("snapshot {}", file.display());
                     return Err(StorageError::corrupt(place, problem));
@@ -358,7 +360,8 @@ impl Maintenance {
         Ok(())
     }
 
-    /// The block that every shard made by [`Self::rebuild`] has reached; `None` when there is none.
+    /// Returns the highest block that all rebuilt shards have reached, or `None` if no shard was
+    /// rebuilt.
     pub fn rebuilt_to(&self) -> Result<Option<u64>, StorageError> {
         let mut reached = None;
         for shard in self.rebuilt.iter().flatten() {
@@ -368,15 +371,16 @@ impl Maintenance {
         Ok(reached)
     }
 
-    /// Brings rebuilt shards further: `blocks` are numbers, hashes and diffs, in order.
+    /// Applies the diffs of later blocks to the rebuilt shards. `blocks` holds the number, hash and
+    /// diff of each block, in order.
     pub fn roll_forward(&self, blocks: &[(u64, B256, StateDiff)]) -> Result<(), StorageError> {
         write_diffs(&self.rebuilt, blocks)
     }
 
-    /// The differences between the flat state of a damaged shard and the rebuilt one.
+    /// Returns the differences between the flat state of a damaged shard and the rebuilt one.
     pub fn compare(&self, shard: usize) -> Vec<Damage> {
         match (&self.shards[shard], &self.rebuilt[shard]) {
-            (Ok(damaged), Some(right)) => damaged.compare(right),
+            (Ok(damaged), Some(rebuilt)) => damaged.compare(rebuilt),
             _ => Vec::new(),
         }
     }
@@ -391,10 +395,10 @@ impl Maintenance {
             // Both must be closed before they are moved.
             drop(shard);
             self.shards[index] = Err("is being replaced".to_owned());
-            let place = self.generation.shard(index);
+            let destination = self.generation.shard(index);
             // Remove the data file first and move it last, so that an interruption leaves no
             // partial file under its name.
-            datadir::remove_file(&place.join(DATA_FILE))?;
+            datadir::remove_file(&destination.join(DATA_FILE))?;
             let built = OwnEntry { path: built, layout: Some(datadir::Layout::Environment) };
             volumes::replace(&built, &self.generation.root)?;
             datadir::sync_dir(&self.generation.root)?;
@@ -410,7 +414,7 @@ impl Maintenance {
         datadir::remove_folder(&self.dir.root().join(REBUILT), datadir::Layout::Directory)
     }
 
-    /// The rebuilt shard if there is one, the one in use if it can be read.
+    /// Returns the rebuilt shard if there is one, and otherwise the live shard if it can be read.
     fn readable_shard(&self, index: usize) -> Option<&Shard> {
         self.rebuilt[index].as_ref().or_else(|| self.shards[index].as_ref().ok())
     }

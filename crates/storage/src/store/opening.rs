@@ -17,16 +17,18 @@ pub(super) fn open_chain(
     current: &Generation,
     options: StoreOptions,
 ) -> Result<Chain, StorageError> {
-    for place in [dir.root().to_owned(), dir.log(), current.chain()].iter().filter(|p| p.exists()) {
-        disk::require(place, START_DISK_BYTES_MIN)?;
+    for folder in
+        [dir.root().to_owned(), dir.log(), current.chain()].iter().filter(|path| path.exists())
+    {
+        disk::require(folder, START_DISK_BYTES_MIN)?;
     }
     let chain = Chain::open(&current.chain(), options).map_err(StorageError::at_opening)?;
     migrate::blocks::adopt(&chain)?;
     Ok(chain)
 }
 
-/// Reads the genesis. Its accounts are skipped if the chain has the genesis block, and so their
-/// root.
+/// Reads the genesis. Its accounts are not parsed if the chain has the genesis block, whose header
+/// gives their root.
 pub(super) fn stored_rules(dir: &DataDir, chain: &Chain) -> Result<ClusterGenesis, StorageError> {
     let Some(header) = chain.header(chain.blocks.genesis()?)? else {
         return dir.read_genesis()?.ok_or_else(|| dir.not_initialised());
@@ -40,7 +42,7 @@ pub(super) fn stored_rules(dir: &DataDir, chain: &Chain) -> Result<ClusterGenesi
 /// data.
 ///
 /// After a crash, later generations are leftovers and shards that are ahead are unwound. That is
-/// safe only while the log has every entry behind the chain's position.
+/// safe only while the log has every entry after the chain's applied position.
 pub(super) fn check_is_newest(
     dir: &DataDir,
     current: &Generation,

@@ -9,24 +9,27 @@ use crate::{
     AppliedStep, PersistReport, StorageError,
     chain::ChainMeta,
     state::shard::{Marker, Shard},
-    store::database::{Database, HashedDiffs, ShardWork},
+    store::{
+        database::Database,
+        hashed_diffs::{HashedDiffs, ShardWork},
+    },
     types::PoolEffect,
 };
 use blockraft_primitives::{AdmissionId, CommittedBlock, PoolChange, StateDiff};
 use rayon::prelude::*;
 use std::sync::{Arc, atomic::Ordering};
 
-/// Changed keys that one call writes at most (one step more than fits): bounds the memory that an
-/// MDBX write transaction needs.
+/// Maximum number of changed keys in one persisted batch; the last step may exceed it. This bounds
+/// the memory of an MDBX write transaction.
 const PERSIST_KEYS_MAX: usize = 500_000;
-/// Steps that one call writes at most.
+/// Maximum number of steps in one persisted batch.
 const PERSIST_STEPS_MAX: usize = 10_000;
-/// Blocks beyond those written whose history one call prunes: a smaller window is reached bit by
-/// bit.
+/// How many more blocks of history a batch may prune than it writes. A shortened retention
+/// therefore takes effect gradually.
 const PRUNE_BLOCKS_EXTRA: u64 = 256;
 
 impl Database {
-    /// See [`crate::Store::persist`].
+    /// Persists a bounded batch of queued steps. See [`crate::Store::persist`].
     pub(crate) fn persist(&self) -> Result<PersistReport, StorageError> {
         let _writer = self.writer.lock();
         let report = self.persist_locked()?;
@@ -34,7 +37,7 @@ impl Database {
         Ok(report)
     }
 
-    /// See [`crate::Store::persist_blocks`].
+    /// Persists queued steps up to the last block. See [`crate::Store::persist_blocks`].
     pub(crate) fn persist_blocks(&self) -> Result<PersistReport, StorageError> {
         let _writer = self.writer.lock();
         let mut steps = self.next_steps();
@@ -48,7 +51,7 @@ impl Database {
         Ok(report)
     }
 
-    /// As [`Self::persist`]; the caller holds `writer`.
+    /// Persists a bounded batch of queued steps. The caller must hold [`Self::writer`].
     pub(crate) fn persist_locked(&self) -> Result<PersistReport, StorageError> {
         self.write_steps(&self.next_steps())
     }
@@ -82,7 +85,7 @@ impl Database {
         fail::fail_point!("persist-shards-synced", |_| Err(StorageError::Injected {
             point: "persist-shards-synced"
         }));
-        self.chain.write(&blocks, &pool, (settings, development), &meta)?;
+        self.chain.write(&blocks, &pool, settings, development, &meta)?;
         fail::fail_point!("persist-chain-written", |_| Err(StorageError::Injected {
             point: "persist-chain-written"
         }));
@@ -91,19 +94,20 @@ impl Database {
         Ok(persisted)
     }
 
-    /// The oldest queued steps, as many as one call may write.
+    /// Returns the oldest queued steps, as many as fit into one batch.
     fn next_steps(&self) -> Vec<Arc<AppliedStep>> {
         let live = self.live.read();
         let mut keys = 0;
-        let within = |step: &&Arc<AppliedStep>| {
+        let fits_in_batch = |step: &&Arc<AppliedStep>| {
             let fits = keys < PERSIST_KEYS_MAX;
             keys += step.block.as_ref().map_or(0, |block| block.diff.key_count());
             fits
         };
-        live.queue.iter().take(PERSIST_STEPS_MAX).take_while(within).cloned().collect()
+        live.queue.iter().take(PERSIST_STEPS_MAX).take_while(fits_in_batch).cloned().collect()
     }
 
-    /// Brings all shards to `head` and onto the disk. Returns the oldest block that they then show.
+    /// Writes the diffs up to `head` to all shards and syncs them. Returns the oldest block whose
+    /// state they have afterwards.
     fn write_shards(
         &self,
         diffs: &[(u64, &StateDiff)],
@@ -116,10 +120,10 @@ impl Database {
         }
         let (number, hash) = head;
         // Keep the history that is needed to unwind to the persisted head.
-        let window = number.saturating_sub(self.options.history_blocks).min(durable_head);
+        let retention_start = number.saturating_sub(self.options.history_blocks).min(durable_head);
         let step_limit = oldest + diffs.len() as u64 + PRUNE_BLOCKS_EXTRA;
         if self.history_holds.load(Ordering::Acquire) == 0 {
-            oldest = oldest.max(window.min(step_limit));
+            oldest = oldest.max(retention_start.min(step_limit));
         }
         let hashed = HashedDiffs::new(diffs.to_vec());
         let work = hashed.divide(self.shards.len());
@@ -151,11 +155,12 @@ impl Database {
     }
 }
 
-/// Brings one shard to the target and onto the disk, unless an earlier call did and failed later.
+/// Writes one shard up to `target` and syncs it. The write is skipped if an earlier, failed attempt
+/// has already completed it.
 fn write_shard(shard: &Shard, mut work: ShardWork<'_>, target: Marker) -> Result<(), StorageError> {
-    let at = shard.marker()?;
-    if at.is_none_or(|at| at.number < target.number) {
-        let oldest = at.map_or(target.oldest, |at| at.oldest.max(target.oldest));
+    let marker = shard.marker()?;
+    if marker.is_none_or(|marker| marker.number < target.number) {
+        let oldest = marker.map_or(target.oldest, |marker| marker.oldest.max(target.oldest));
         work.sort();
         shard.write(&work.changes, &work.codes, Marker { oldest, ..target })?;
         fail::fail_point!("persist-shard-written", |_| Err(StorageError::Injected {
@@ -165,11 +170,11 @@ fn write_shard(shard: &Shard, mut work: ShardWork<'_>, target: Marker) -> Result
     shard.env().sync()
 }
 
-/// Returns the net changes to the stored pool. The pool on disk has no id from `unknown_from` on.
-/// Most transactions are added and removed between two calls, and never reach the disk.
+/// Returns the net changes to the stored pool. The pool on disk has no id from `first_unstored_id`
+/// on. Most transactions are added and removed between two calls, and never reach the disk.
 pub(crate) fn net_pool_effects(
     steps: &[Arc<AppliedStep>],
-    unknown_from: AdmissionId,
+    first_unstored_id: AdmissionId,
 ) -> Vec<PoolEffect<'_>> {
     let effect = |change| match change {
         &PoolChange::Remove(id) => (id, None),
@@ -177,8 +182,8 @@ pub(crate) fn net_pool_effects(
     };
     let mut effects: Vec<PoolEffect<'_>> =
         steps.iter().flat_map(|step| &step.pool).map(effect).collect();
-    // Stable: of the changes of one record the last one stays the last.
+    // The sort is stable, so each record's changes stay in order.
     effects.sort_by_key(|(id, _)| *id);
     let last = effects.chunk_by(|a, b| a.0 == b.0).filter_map(|changes| changes.last().copied());
-    last.filter(|(id, record)| record.is_some() || *id < unknown_from).collect()
+    last.filter(|(id, record)| record.is_some() || *id < first_unstored_id).collect()
 }

@@ -9,9 +9,9 @@
 use crate::{
     RaftLog, Retired, RetiredChain, RetiredKind, StorageError, Store, StoreOptions,
     datadir::{
-        self, DataDir, DirLock, Generation, Layout, disk,
+        self, DESCRIPTION, DataDir, DirLock, Generation, Layout, disk,
         layout::{MDBX_FILES, OwnEntry},
-        retired::{DESCRIPTION, move_into},
+        retired::move_into,
     },
     log::format,
     store::database::Database,
@@ -28,6 +28,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+/// Name of the file that records a retirement in progress.
 const RETIRING: &str = "RETIRING";
 /// Bytes of log entries that are copied at once.
 const COPY_BYTES_MAX: usize = 4 << 20;
@@ -37,7 +38,7 @@ const COPY_BYTES_MAX: usize = 4 << 20;
 pub(super) struct Retirement {
     /// The number of the generation that was in use.
     generation: u64,
-    /// The number that it gets in `retired/`.
+    /// The number that the generation gets in `retired/`.
     number: u64,
     genesis_hash: B256,
     chain: RetiredChain,
@@ -52,9 +53,10 @@ impl Store {
         self.dir().root().join(DESCRIPTION).exists()
     }
 
-    /// Returns the names of everything that [`list_retired`] lists. An unreadable folder has none.
+    /// Returns the names of the retired generations and files, as in [`list_retired`]. The result
+    /// is empty if their folder cannot be read.
     pub fn retired_generations(&self) -> Vec<String> {
-        self.dir().retired().into_iter().flatten().map(|it| it.name).collect()
+        self.dir().retired().into_iter().flatten().map(|entry| entry.name).collect()
     }
 
     /// Checks that the chain can be retired, and that every volume has room for another chain of
@@ -68,7 +70,7 @@ impl Store {
         for folder in folders(self.dir(), &self.database().generation)? {
             let path = &folder.path;
             let device = path.metadata().map_err(|error| StorageError::io(path, error))?.dev();
-            // A transfer leaves this much space free for the log.
+            // A state transfer leaves this much space free for the log.
             let reserve = || (path.clone(), 2 * LEADER_DISK_BYTES_MIN);
             volumes.entry(device).or_insert_with(reserve).1 += folder.disk_bytes();
         }
@@ -97,7 +99,7 @@ impl Store {
     /// [`StorageError::RetiredLimit`].
     pub fn check_retired_count(&self) -> Result<(), StorageError> {
         let retired = self.dir().retired().into_iter().flatten();
-        let count = retired.filter(|it| it.kind == RetiredKind::Generation).count();
+        let count = retired.filter(|entry| entry.kind == RetiredKind::Generation).count();
         if count >= RETIRED_GENERATION_COUNT_MAX {
             return Err(StorageError::RetiredLimit { count });
         }
@@ -225,12 +227,13 @@ pub(super) fn resume(dir: &DataDir, options: StoreOptions) -> Result<(), Storage
     end(dir, options)
 }
 
-/// Makes earlier releases refuse the directory exactly while they could delete retired data: they
-/// empty linked volumes.
+/// Fences the directory against earlier releases for as long as it has retired data on linked
+/// volumes, which those releases would delete.
 pub(super) fn update_fence(dir: &DataDir, options: StoreOptions) -> Result<(), StorageError> {
     let retired = dir.retired();
     // Entries that cannot be read may be linked.
-    let is_safe = retired.is_ok_and(|all| all.iter().all(|it| matches!(it.is_linked(), Ok(false))));
+    let is_safe = retired
+        .is_ok_and(|entries| entries.iter().all(|entry| matches!(entry.is_linked(), Ok(false))));
     format::set_fenced(&dir.log(), options, !is_safe)
 }
 
@@ -261,7 +264,7 @@ impl Retirement {
         end(dir, options)
     }
 
-    /// Moves the database after the switch to its successor.
+    /// Moves the old database into its retired folder, after the switch to its successor.
     pub(super) fn finish_switch(
         &self,
         dir: &DataDir,
@@ -288,16 +291,16 @@ impl Retirement {
     fn move_folders(&self, dir: &DataDir, folders: &[OwnEntry]) -> Result<(), StorageError> {
         let target = dir.retired_generation(self.number);
         // The environment in the log's folder holds only the directory's format.
-        let kept = MDBX_FILES.map(|name| dir.log().join(name));
+        let excluded = MDBX_FILES.map(|name| dir.log().join(name));
         let first_number = dir.first_volume_number(self.number)?;
         for folder in folders {
-            move_into(folder, target.root(), &kept, first_number)?;
+            move_into(folder, target.root(), &excluded, first_number)?;
         }
         write_json(&target.root().join(DESCRIPTION), &self.chain)
     }
 }
 
-/// Removes the marker of a retirement.
+/// Completes a retirement: removes its marker file and updates the fence against earlier releases.
 fn end(dir: &DataDir, options: StoreOptions) -> Result<(), StorageError> {
     fail::fail_point!("retire-step", |_| Err(StorageError::Injected { point: "retire-step" }));
     datadir::remove_file(&dir.root().join(RETIRING))?;

@@ -1,4 +1,4 @@
-//! A data directory that is filled before it counts.
+//! A temporary data directory that is filled first, and then replaces the contents of the real one.
 
 use crate::{
     Identity, StorageError, StoreOptions,
@@ -8,13 +8,13 @@ use crate::{
 use blockraft_primitives::ClusterGenesis;
 use std::path::{Path, PathBuf};
 
-/// A whole data directory within the one that it is to become. Dropped without [`Self::adopt`], it
-/// leaves nothing.
+/// A complete data directory that is built inside the one whose contents it will replace. It is
+/// deleted if it is dropped without [`Self::adopt`].
 #[derive(Debug)]
 pub struct Staging {
     dir: DataDir,
     path: PathBuf,
-    /// There was no directory before.
+    /// Whether the outer data directory did not exist before.
     is_new: bool,
     _lock: DirLock,
 }
@@ -39,7 +39,7 @@ impl Staging {
         Ok(staging)
     }
 
-    /// Where it is: a data directory like any other.
+    /// Returns the path of the staging directory, which can be opened like any data directory.
     pub fn path(&self) -> &Path {
         &self.path
     }

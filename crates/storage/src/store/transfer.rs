@@ -1,17 +1,17 @@
-//! Copies of a chain, in parts: for a member that is far behind, for a repair, and for backups.
+//! State transfer: copies a chain and its state in parts, for a member that is far behind, for a
+//! repair, or for a backup.
 //!
 //! All parts are logical (values at a block), so every member serves the same ones, and a copy may
-//! resume from another source. In order: the state at a *base* block, the blocks with their diffs
-//! from the base on, and the *position* (pool, settings and the log index) at the last of them; of
-//! a fork also the base values. A [`Donor`] serves parts, a [`Download`] builds a generation from
-//! them, and [`backup`] writes them to files.
+//! resume from another source. The parts are, in order: the state at a *base* block, the blocks
+//! with their diffs from the base on, and the *position* (pool, settings and the log index) at the
+//! last of them. A fork also has its base values copied. A [`Donor`] serves parts, a [`Download`]
+//! builds a generation from them, and [`backup`] writes them to files.
 //!
-//! **Invariant:** a download counts only once [`crate::Store::install`] has switched to it.
+//! **Invariant:** a download takes effect only once [`crate::Store::install`] has switched to it.
 
 pub mod backup;
 mod donor;
 pub(crate) mod download;
-mod folder;
 pub(crate) mod part;
 pub(crate) mod part_file;
 
@@ -32,10 +32,10 @@ pub const BLOCK_HASH_WINDOW: u64 = 256;
 /// The weight of a block in [`Progress`], in keys of the state.
 const BLOCK_WEIGHT: u64 = 16;
 
-/// Why a copy has stopped.
+/// An error that stops a state transfer or a backup.
 #[derive(Debug, thiserror::Error)]
 pub enum TransferError {
-    /// This side's disk failed, or a part is damaged.
+    /// The local disk failed, or a part is damaged.
     #[error(transparent)]
     Storage(#[from] StorageError),
     /// The source cannot be reached or does not have the part. Another source may.
@@ -46,36 +46,38 @@ pub enum TransferError {
     Diverged(u64),
 }
 
-/// The progress of a copy, in units of about equal work. The total is an estimate.
+/// The progress of a state transfer or backup, measured in state keys, with a fixed weight for each
+/// block. The total is an estimate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
-    /// Units that are copied.
+    /// The amount copied so far, in state keys and weighted blocks.
     pub done: u64,
-    /// Total number of work units.
+    /// The estimated total amount to copy, in state keys and weighted blocks.
     pub total: u64,
 }
 
 impl Progress {
-    /// The part that is done, below 100 until the caller knows that it is all.
+    /// Returns the completed percentage. It is capped at 99, because only the caller knows when the
+    /// copy is complete.
     pub fn percent(self) -> u8 {
         (self.done.saturating_mul(100) / self.total.max(1)).min(99) as u8
     }
 
-    /// Estimates the remaining seconds, given that the units since `done_before` took `elapsed`.
-    /// Returns `None` if there are none.
+    /// Estimates the remaining seconds, given that the progress since `done_before` took `elapsed`.
+    /// Returns `None` if there was no progress.
     pub fn seconds_left(self, done_before: u64, elapsed: Duration) -> Option<u64> {
-        let made = self.done.checked_sub(done_before).filter(|made| *made > 0)?;
-        let left = self.total.saturating_sub(self.done);
-        Some((elapsed.as_secs_f64() * left as f64 / made as f64).ceil() as u64)
+        let done_since = self.done.checked_sub(done_before).filter(|done_since| *done_since > 0)?;
+        let remaining = self.total.saturating_sub(self.done);
+        Some((elapsed.as_secs_f64() * remaining as f64 / done_since as f64).ceil() as u64)
     }
 }
 
-/// A store that parts are read from, here or in another process.
+/// A local or remote store from which the parts of a state transfer are fetched.
 pub trait Source {
-    /// Reads one part. It may block.
+    /// Fetches the requested part. It may block.
     fn fetch(&mut self, request: &Request) -> Result<Part, TransferError>;
 
-    /// The extent of the source's chain.
+    /// Fetches the ranges of blocks and states that the source has.
     fn summary(&mut self) -> Result<Summary, TransferError> {
         match self.fetch(&Request::Summary)? {
             Part::Summary(summary) => Ok(summary),
@@ -83,7 +85,7 @@ pub trait Source {
         }
     }
 
-    /// The hash of a block on the source's disk.
+    /// Fetches the hash of a block, or `None` if it is not on the source's disk.
     fn block_hash(&mut self, number: u64) -> Result<Option<B256>, TransferError> {
         match self.fetch(&Request::Hash(number))? {
             Part::Hash(hash) => Ok(hash),
@@ -91,13 +93,13 @@ pub trait Source {
         }
     }
 
-    /// The number and hash of a block that the source must have.
+    /// Fetches the number and hash of a block, and fails if the source does not have it.
     fn block_id(&mut self, number: u64) -> Result<BlockId, TransferError> {
         let missing = || TransferError::Unavailable(format!("block {number} is not there"));
         Ok((number, self.block_hash(number)?.ok_or_else(missing)?))
     }
 
-    /// The source's present position.
+    /// Fetches the source's current applied position, with its pool and settings.
     fn position(&mut self) -> Result<Position, TransferError> {
         match self.fetch(&Request::Position)? {
             Part::Position(position) => Ok(position),
@@ -121,8 +123,8 @@ pub(crate) fn for_each_part(
     Ok(())
 }
 
-/// Fetches the base values of a fork. Fails if a reset replaces the source's genesis, whose hash is
-/// given: the values would be those of another block.
+/// Fetches the base values of a fork. Fails if a reset has changed the source's genesis hash from
+/// `genesis`, because the values would then belong to another block.
 pub(crate) fn for_each_base_range(
     source: &mut dyn Source,
     genesis: B256,

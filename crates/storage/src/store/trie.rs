@@ -1,4 +1,5 @@
-//! The store as the state trie uses it: ranges of the flat state, and the trie's table.
+//! The state trie's interface to the store: range reads of the flat state, and the table that
+//! caches trie nodes.
 //!
 //! Flushes are queued until their block is on disk, and are then written by [`Store::persist`]. The
 //! table is a cache and needs no sync of its own: after a crash it may be slightly stale, which its
@@ -7,11 +8,14 @@
 use crate::{
     Prefetcher, StaleKeys, StorageError, Store, TrieWrite, TrieWriteKind,
     state::shard::{Shard, TrieRecord, hash_address, hash_slot, shard_of},
-    store::database::Database,
+    store::{
+        database::Database,
+        trie_table::{Flush, FlushQueue},
+    },
 };
 use alloy_primitives::{Address, B256, U256};
 use blockraft_primitives::{Account, StateError};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::MutexGuard;
 use std::{
     collections::BTreeMap,
     sync::{
@@ -21,53 +25,31 @@ use std::{
     time::Duration,
 };
 
-/// Slots that [`TrieStore::prefetch_slot`] reads at most. A node without a record normally has no
-/// more than 64.
+/// Maximum number of slots that [`TrieStore::prefetch_slot`] reads. A node without a record
+/// normally has no more than 64.
 const SIBLING_SLOTS_MAX: usize = 128;
 
-/// A handle of one generation's flat state and trie table. Block numbers must be on disk; a higher
-/// one reads the newest state there.
+/// The state trie's handle to one generation's flat state and trie table. It reads only persisted
+/// blocks; a higher block number reads the newest persisted state.
 #[derive(Clone, Debug)]
-pub struct TrieStore(Arc<Database>, Option<Arc<Prefetcher>>);
+pub struct TrieStore {
+    database: Arc<Database>,
+    prefetcher: Option<Arc<Prefetcher>>,
+}
 
-/// The right to write the trie's table. While it is held, no queued flush is written, so that reads
-/// belong together. Its holder may share it with other threads.
+/// An exclusive lock on the trie table. While it is held, no queued flush is written, so that reads
+/// are consistent with each other. Its holder may share it with other threads.
 #[derive(Debug)]
 pub struct TrieTableLock<'a> {
     database: &'a Database,
     version: MutexGuard<'a, AtomicU64>,
 }
 
-/// The state of a generation's trie table in memory.
-#[derive(Debug, Default)]
-pub(crate) struct TrieTable {
-    /// Counts the writes. Its lock is the table's.
-    version: Mutex<AtomicU64>,
-    queue: Mutex<FlushQueue>,
-    /// See [`TrieStore::read_count`].
-    read_count: AtomicU64,
-}
-
-#[derive(Debug, Default)]
-struct FlushQueue {
-    /// At most one flush a partition.
-    waiting: BTreeMap<u8, Flush>,
-    /// The tag of each partition's last flush that was written.
-    written: BTreeMap<u8, u32>,
-}
-
-#[derive(Debug)]
-struct Flush {
-    write: TrieWrite,
-    number: u64,
-    tag: u32,
-}
-
 impl Store {
-    /// The handle for the state trie. It stays with the present generation when a snapshot is
-    /// installed.
+    /// Returns the state trie's handle to the store. It continues to read the current generation
+    /// after another one is installed.
     pub fn trie(&self) -> TrieStore {
-        TrieStore(self.database(), None)
+        TrieStore { database: self.database(), prefetcher: None }
     }
 }
 
@@ -75,7 +57,7 @@ impl TrieStore {
     /// Returns a handle for one pass over the flat state in key order. It reads ahead in small
     /// windows.
     pub fn with_read_ahead(self) -> Self {
-        Self(self.0, Some(Arc::new(Prefetcher::background())))
+        Self { prefetcher: Some(Arc::new(Prefetcher::background())), ..self }
     }
 
     /// Reads the pages from which a trie reloads its evicted nodes above a slot: the records on the
@@ -83,18 +65,18 @@ impl TrieStore {
     pub fn prefetch_slot(&self, address: &Address, slot: U256) -> Result<(), StateError> {
         let account = hash_address(address);
         let slot = hash_slot(slot);
-        let shard = self.0.shard(&account);
+        let shard = self.database.shard(&account);
         let bytes = account.iter().chain(slot.iter());
         let path: Vec<u8> = bytes.flat_map(|byte| [byte >> 4, byte & 0x0f]).collect();
         let mut len = 64;
         while len < path.len() && shard.first_trie_record(&path[..len])?.is_some() {
             len += 1;
         }
-        let below = B256::from(U256::MAX >> (4 * (len - 64)));
-        let from = slot & !below;
-        let to = slot | below;
+        let suffix_mask = B256::from(U256::MAX >> (4 * (len - 64)));
+        let from = slot & !suffix_mask;
+        let to = slot | suffix_mask;
         let mut count = 0;
-        shard.slots_between(u64::MAX, &account, (&from, &to), None, &mut |_, _| {
+        shard.slots_between(u64::MAX, &account, &from, &to, None, &mut |_, _| {
             count += 1;
             count < SIBLING_SLOTS_MAX
         })
@@ -105,20 +87,22 @@ impl TrieStore {
     pub fn accounts(
         &self,
         number: u64,
-        (from, to): (B256, B256),
+        from: B256,
+        to: B256,
         visit: &mut dyn FnMut(B256, Account, bool) -> bool,
     ) -> Result<(), StateError> {
         let mut count = 0;
-        let read = self.0.shard(&from).accounts_between(
+        let read = self.database.shard(&from).accounts_between(
             number,
-            (&from, &to),
-            self.1.as_deref(),
+            &from,
+            &to,
+            self.prefetcher.as_deref(),
             &mut |key, account, has_storage| {
                 count += 1;
                 visit(key, account, has_storage)
             },
         );
-        self.0.trie.read_count.fetch_add(count, Ordering::Relaxed);
+        self.database.trie.read_count.fetch_add(count, Ordering::Relaxed);
         read
     }
 
@@ -128,42 +112,46 @@ impl TrieStore {
         &self,
         number: u64,
         account: B256,
-        (from, to): (B256, B256),
+        from: B256,
+        to: B256,
         visit: &mut dyn FnMut(B256, U256) -> bool,
     ) -> Result<(), StateError> {
         let mut count = 0;
-        let read = self.0.shard(&account).slots_between(
+        let read = self.database.shard(&account).slots_between(
             number,
             &account,
-            (&from, &to),
-            self.1.as_deref(),
+            &from,
+            &to,
+            self.prefetcher.as_deref(),
             &mut |key, value| {
                 count += 1;
                 visit(key, value)
             },
         );
-        self.0.trie.read_count.fetch_add(count, Ordering::Relaxed);
+        self.database.trie.read_count.fetch_add(count, Ordering::Relaxed);
         read
     }
 
-    /// Returns path and value of the first record whose path starts with `prefix`, which has two
-    /// nibbles or more.
+    /// Returns the path and value of the first record whose path starts with `prefix`, which has
+    /// two nibbles or more.
     pub fn first_record(&self, prefix: &[u8]) -> Result<Option<TrieRecord>, StorageError> {
-        let record =
-            self.0.shard_of_partition(prefix[0] << 4 | prefix[1]).first_trie_record(prefix)?;
-        self.0.trie.read_count.fetch_add(record.is_some().into(), Ordering::Relaxed);
+        let record = self
+            .database
+            .shard_of_partition(prefix[0] << 4 | prefix[1])
+            .first_trie_record(prefix)?;
+        self.database.trie.read_count.fetch_add(record.is_some().into(), Ordering::Relaxed);
         Ok(record)
     }
 
-    /// The number of accounts, slots and records that the three methods above have read from this
-    /// generation.
+    /// Returns the number of accounts, slots and trie records that [`Self::accounts`],
+    /// [`Self::slots`] and [`Self::first_record`] have read from this generation.
     pub fn read_count(&self) -> u64 {
-        self.0.trie.read_count.load(Ordering::Relaxed)
+        self.database.trie.read_count.load(Ordering::Relaxed)
     }
 
-    /// Whether a partition has a marker, and records that give its checksum.
+    /// Returns whether a partition's trie records have a marker and match its checksum.
     pub fn is_intact(&self, partition: u8) -> Result<bool, StorageError> {
-        self.0.shard_of_partition(partition).is_trie_intact(partition)
+        self.database.shard_of_partition(partition).is_trie_intact(partition)
     }
 
     /// Returns the keys whose values after a block may differ from those in the table. The result
@@ -177,60 +165,65 @@ impl TrieStore {
         is_stopped: &dyn Fn() -> bool,
     ) -> Result<StaleKeys, StateError> {
         let mut stale = vec![None; 256];
-        for shard in &self.0.shards {
+        for shard in &self.database.shards {
             shard.stale_trie_keys(number, count_max, is_stopped, &mut stale)?;
         }
         Ok(stale)
     }
 
-    /// Queues a flush in the place of its partition's earlier one. It is dropped if its block never
-    /// reaches the disk.
+    /// Queues a flush of trie nodes, replacing any that is queued for the same partition. It is
+    /// dropped if its block never reaches the disk.
     ///
     /// # Panics
-    /// When the write is no [`TrieWriteKind::Flushed`].
+    /// If the write is not a [`TrieWriteKind::Flushed`].
     pub fn queue(&self, write: TrieWrite, tag: u32) {
         let TrieWriteKind::Flushed(number, _) = write.kind else {
             unreachable!("a flush is queued")
         };
-        self.0.trie.queue.lock().waiting.insert(write.partition(), Flush { write, number, tag });
+        self.database
+            .trie
+            .queue
+            .lock()
+            .waiting
+            .insert(write.partition(), Flush { write, number, tag });
     }
 
-    /// The block of a partition's queued flush.
+    /// Returns the block number of a partition's queued flush, if there is one.
     pub fn queued_block(&self, partition: u8) -> Option<u64> {
-        self.0.trie.queue.lock().waiting.get(&partition).map(|flush| flush.number)
+        self.database.trie.queue.lock().waiting.get(&partition).map(|flush| flush.number)
     }
 
-    /// The tag of each partition's last flush that was written since
+    /// Returns the tag of each partition's last flush that was written since
     /// [`TrieTableLock::clear_queue`].
     pub fn written_tags(&self) -> [Option<u32>; 256] {
-        let queue = self.0.trie.queue.lock();
+        let queue = self.database.trie.queue.lock();
         std::array::from_fn(|partition| queue.written.get(&(partition as u8)).copied())
     }
 
     /// Waits for the table's lock.
     pub fn lock(&self) -> TrieTableLock<'_> {
-        TrieTableLock { database: &self.0, version: self.0.trie.version.lock() }
+        TrieTableLock { database: &self.database, version: self.database.trie.version.lock() }
     }
 
     /// Waits for the table's lock, but no longer than `timeout`.
     pub fn try_lock_for(&self, timeout: Duration) -> Option<TrieTableLock<'_>> {
-        let version = self.0.trie.version.try_lock_for(timeout)?;
-        Some(TrieTableLock { database: &self.0, version })
+        let version = self.database.trie.version.try_lock_for(timeout)?;
+        Some(TrieTableLock { database: &self.database, version })
     }
 }
 
 impl TrieTableLock<'_> {
-    /// A number that changes whenever records do.
+    /// Returns a counter that changes whenever the trie table is written.
     pub fn version(&self) -> u64 {
         self.version.load(Ordering::Relaxed)
     }
 
-    /// Forgets all flushes, queued and written: for a new trie.
+    /// Discards the queued flushes and the tags of written ones, before a new trie is built.
     pub fn clear_queue(&self) {
         *self.database.trie.queue.lock() = FlushQueue::default();
     }
 
-    /// Applies writes in their order, in one transaction a shard.
+    /// Applies the writes in order, in one MDBX transaction per shard.
     pub fn write(&self, writes: &[TrieWrite]) -> Result<(), StorageError> {
         self.write_shards(&writes.iter().collect::<Vec<_>>(), |_| {})
     }
@@ -238,7 +231,8 @@ impl TrieTableLock<'_> {
     /// Writes the queued flushes whose blocks are on disk. After an error the others are dropped;
     /// later flushes include their changes.
     pub fn write_queued(&self) -> Result<(), StorageError> {
-        let (queue, head) = (&self.database.trie.queue, self.database.durable.read().head.0);
+        let queue = &self.database.trie.queue;
+        let head = self.database.durable.read().head.0;
         let is_ready = |_: &u8, flush: &mut Flush| flush.number <= head;
         let ready: BTreeMap<u8, Flush> = queue.lock().waiting.extract_if(.., is_ready).collect();
         let writes: Vec<_> = ready.values().map(|flush| &flush.write).collect();
@@ -259,16 +253,17 @@ impl TrieTableLock<'_> {
     ) -> Result<(), StorageError> {
         let Database { shards, chain, .. } = self.database;
         for (index, shard) in shards.iter().enumerate() {
-            let mut own = writes.to_vec();
-            own.retain(|write| {
+            let mut shard_writes = writes.to_vec();
+            shard_writes.retain(|write| {
                 shard_of(&B256::repeat_byte(write.partition()), shards.len()) == index
             });
-            if own.is_empty() {
+            if shard_writes.is_empty() {
                 continue;
             }
             self.version.fetch_add(1, Ordering::Relaxed);
-            let accepted = shard.write_trie(&own, |number| chain.hash(number))?;
-            let accepted = own.iter().zip(accepted).filter(|(_, is_accepted)| *is_accepted);
+            let accepted = shard.write_trie(&shard_writes, |number| chain.hash(number))?;
+            let accepted =
+                shard_writes.iter().zip(accepted).filter(|(_, is_accepted)| *is_accepted);
             accepted.for_each(|(write, _)| on_accepted(write.partition()));
         }
         Ok(())

@@ -11,63 +11,11 @@ use crate::{
     store::{database::Database, persist::net_pool_effects},
 };
 use alloy_primitives::B256;
-use blockraft_primitives::StateError;
-use std::sync::{
-    Arc,
-    atomic::{AtomicUsize, Ordering},
-};
-
-/// Counts the unwinds of the chain. Neither height nor hash shows that a block was unwound: the
-/// same block may come again.
-#[derive(Debug, Default)]
-pub(crate) struct Unwinds {
-    count: AtomicUsize,
-    /// The number and the target of each unwind that no later one has reached or passed. Both
-    /// ascend.
-    lowest: parking_lot::RwLock<Vec<(usize, u64)>>,
-}
-
-impl Unwinds {
-    /// The number of unwinds so far.
-    pub(crate) fn count(&self) -> usize {
-        self.count.load(Ordering::Acquire)
-    }
-
-    /// Continues the count of a database that this one replaces.
-    pub(crate) fn continue_from(&self, earlier: &Self) {
-        self.lowest.write().clone_from(&earlier.lowest.read());
-        self.count.store(earlier.count(), Ordering::Release);
-    }
-
-    fn push(&self, to: u64) {
-        let mut lowest = self.lowest.write();
-        let below = lowest.partition_point(|(_, target)| *target < to);
-        lowest.truncate(below);
-        lowest.push((self.count() + 1, to));
-        self.count.fetch_add(1, Ordering::AcqRel);
-    }
-
-    /// The lowest target of the unwinds after the first `count`.
-    fn lowest_since(&self, count: usize) -> Option<u64> {
-        if self.count() == count {
-            return None;
-        }
-        let lowest = self.lowest.read();
-        lowest.get(lowest.partition_point(|(number, _)| *number <= count)).map(|(_, to)| *to)
-    }
-
-    /// Fails if block `number` was unwound after the first `since` unwinds.
-    pub(crate) fn check(&self, since: usize, number: u64) -> Result<(), StateError> {
-        match self.lowest_since(since) {
-            Some(to) if to < number => Err(StateError::UnknownBlock(number)),
-            _ => Ok(()),
-        }
-    }
-}
+use std::sync::Arc;
 
 impl Store {
-    /// The number of unwinds since the store was opened. An unwind counts from before it changes
-    /// anything.
+    /// Returns the number of unwinds since the store was opened. An unwind is counted before it
+    /// changes anything.
     pub fn unwind_count(&self) -> usize {
         self.database().unwinds.count()
     }
@@ -79,15 +27,15 @@ impl Store {
         HistoryVersion { generation: database.generation.number, unwinds: database.unwinds.count() }
     }
 
-    /// The lowest block that the chain was unwound to since [`Self::unwind_count`] returned
-    /// `count`. The blocks above it were replaced, also where they have the same hashes again.
+    /// Returns the lowest block that the chain was unwound to since [`Self::unwind_count`] returned
+    /// `count`. The blocks above it were replaced, even if the new ones have the same hashes.
     pub fn unwound_since(&self, count: usize) -> Option<u64> {
         self.database().unwinds.lowest_since(count)
     }
 }
 
 impl Database {
-    /// See [`crate::Store::unwind`].
+    /// Unwinds to block `to` and applies `step`. See [`crate::Store::unwind`].
     pub(crate) fn unwind(&self, to: u64, step: AppliedStep) -> Result<(), StorageError> {
         let _writer = self.writer.lock();
         if to >= self.durable.read().head.0 {
@@ -133,23 +81,24 @@ impl Database {
         let header = self.header(to)?;
         let Some(header) = header.filter(|header| header.number <= self.live.read().head.number)
         else {
-            let (oldest, head) = (self.oldest_state(), self.live.read().head.number);
+            let oldest = self.oldest_state();
+            let head = self.live.read().head.number;
             return Err(StorageError::Unwind { to, oldest, head });
         };
         self.unwinds.push(to);
         let mut live = self.live.write();
-        let is_gone = |step: &Arc<AppliedStep>| {
+        let is_unwound = |step: &Arc<AppliedStep>| {
             step.block.as_ref().is_some_and(|committed| committed.block.number() > to)
         };
-        let first = live.queue.iter().position(is_gone).unwrap_or(live.queue.len());
-        let gone: Vec<Arc<AppliedStep>> = live.queue.drain(first..).collect();
+        let first = live.queue.iter().position(is_unwound).unwrap_or(live.queue.len());
+        let unwound: Vec<Arc<AppliedStep>> = live.queue.drain(first..).collect();
         let mut merged = AppliedStep::blank(step.applied.clone());
-        for step in gone.iter().map(|step| &**step).chain([step]) {
+        for step in unwound.iter().map(|step| &**step).chain([step]) {
             merged.pool.extend(step.pool.iter().cloned());
             merged.settings = step.settings.clone().or(merged.settings);
             merged.development = step.development.clone().or(merged.development);
         }
-        let blocks = || gone.iter().filter_map(|step| step.block.as_ref());
+        let blocks = || unwound.iter().filter_map(|step| step.block.as_ref());
         live.backlog.blocks -= blocks().count();
         live.backlog.keys -= blocks().map(|block| block.diff.key_count()).sum::<usize>();
         live.head = header.into();
@@ -174,23 +123,4 @@ impl Database {
 
 fn missing_block() -> StorageError {
     StorageError::corrupt("headers", "a block is missing")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn unwind_tracker_returns_the_lowest_block_unwound_to_and_drops_redundant_records() {
-        let unwinds = Unwinds::default();
-        let targets = [5, 7, 7, 3, 9, 4, 4, 8];
-        for (done, to) in (1..).zip(targets) {
-            unwinds.push(to);
-            for count in 0..=done {
-                assert_eq!(unwinds.lowest_since(count), targets[count..done].iter().min().copied());
-            }
-        }
-        (0..1000).for_each(|_| unwinds.push(4));
-        assert_eq!(unwinds.lowest.read().len(), 2);
-    }
 }

@@ -1,4 +1,4 @@
-//! The state at one block.
+//! A consistent, read-only view of the state at one block.
 
 use crate::store::database::Database;
 use alloy_eips::eip2935;
@@ -9,9 +9,10 @@ use blockraft_primitives::{
 };
 use std::{fmt, sync::Arc};
 
-/// The fewest accounts that are faster to read together.
+/// Minimum number of accounts for which a batched read is faster than single reads.
 const BATCH_LEN_MIN: usize = 8;
-/// Addresses that are hashed together. This number stays on the calling thread.
+/// Number of addresses that are hashed in one batch. A batch of this size is hashed on the calling
+/// thread.
 const HASH_CHUNK_LEN: usize = 256;
 
 /// A view of the state at one block, which stays consistent while other blocks are applied,
@@ -22,7 +23,7 @@ const HASH_CHUNK_LEN: usize = 256;
 pub struct StateView {
     database: Arc<Database>,
     number: u64,
-    /// Unwinds of the chain before this view.
+    /// The chain's unwind count when this view was created.
     unwinds: usize,
     /// Changes on top of the block, which a client of a development chain has made.
     edits: Option<Arc<DiffIndex>>,
@@ -58,12 +59,13 @@ impl StateView {
         self.database.genesis.options.fork.as_ref().map(|forked| forked.hash)
     }
 
-    /// Returns the same view of a fork with another reader of its base.
+    /// Returns the same view of a fork with a different reader of its upstream state.
     pub fn with_base(self, base: Arc<dyn StateReader>) -> Self {
         Self { base: self.base.and(Some(base)), ..self }
     }
 
-    /// Returns the same view without the base of a fork: the state that the trie is of.
+    /// Returns the same view without a fork's upstream state, which leaves the local state that the
+    /// trie commits to.
     pub fn without_base(self) -> Self {
         Self { base: None, ..self }
     }
@@ -94,7 +96,7 @@ impl StateView {
         Ok(read)
     }
 
-    /// The block.
+    /// Returns the number of the block whose state this view shows.
     pub fn number(&self) -> u64 {
         self.number
     }
@@ -141,8 +143,8 @@ impl StateReader for StateView {
         if self.allows_creation_over_storage {
             return Ok(false);
         }
-        if let Some(holds) = self.read_edits(|edits| edits.has_storage(&address)) {
-            return self.check_not_unwound(holds);
+        if let Some(has_storage) = self.read_edits(|edits| edits.has_storage(&address)) {
+            return self.check_not_unwound(has_storage);
         }
         self.check_not_unwound(self.read(|state| state.has_storage(address))?)
     }

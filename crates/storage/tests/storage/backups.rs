@@ -1,6 +1,6 @@
 //! A save succeeds only if its backup restores, and never replaces the backup of another chain.
 
-use crate::common::{Chain, options};
+use crate::common::{Chain, options, stage_backup_at};
 use alloy_primitives::B256;
 use blockraft_primitives::{Finality, StateDiff};
 use blockraft_storage::{
@@ -41,7 +41,7 @@ impl BackupSource for Driven {
     }
 }
 
-/// A donor whose first responses are right, and whose later ones pass through a function.
+/// A donor whose first responses are correct, and whose later ones are altered by a function.
 struct Faulty {
     donor: Donor,
     right_count: usize,
@@ -51,8 +51,8 @@ struct Faulty {
 impl Source for Faulty {
     fn fetch(&mut self, request: &Request) -> Result<Part, TransferError> {
         let part = self.donor.fetch(request)?;
-        let Some(left) = self.right_count.checked_sub(1) else { return (self.spoil)(part) };
-        self.right_count = left;
+        let Some(remaining) = self.right_count.checked_sub(1) else { return (self.spoil)(part) };
+        self.right_count = remaining;
         Ok(part)
     }
 }
@@ -67,7 +67,8 @@ impl BackupSource for Faulty {
     }
 }
 
-/// Returns the chain of a seed. It leaves the seed's usual blocks after block `common`.
+/// Returns a chain of `head` blocks from a fixed seed, which diverges from that seed's usual blocks
+/// after block `common`.
 fn chain_of(common: u64, head: u64) -> Chain {
     let mut chain = Chain::new(31, 2);
     for number in 0..head {
@@ -110,7 +111,7 @@ fn streamed_backup_equals_the_file_backup_and_includes_the_genesis() {
     let mut donor = store.donor().with_part_bytes(400);
     let mut bytes = Vec::new();
     save_to_file(&mut donor, &file, &mut |_| {}).unwrap();
-    save_to_stream(&mut donor, (&mut bytes, name), &mut |_| {}).unwrap();
+    save_to_stream(&mut donor, &mut bytes, name, &mut |_| {}).unwrap();
     assert!(bytes == fs::read(&file).unwrap());
 
     let stream = || BackupReader::from_stream(Cursor::new(bytes.clone()), name).unwrap();
@@ -145,7 +146,7 @@ fn member_with_corrupt_state_writes_no_backup() {
     for result in [
         save_to_folder(&mut store.donor(), &folder, &mut |_| {}),
         save_to_file(&mut store.donor(), &folder.join("file"), &mut |_| {}),
-        save_to_stream(&mut store.donor(), (&mut stream, Path::new("pipe")), &mut |_| {}),
+        save_to_stream(&mut store.donor(), &mut stream, Path::new("pipe"), &mut |_| {}),
     ] {
         let error = result.unwrap_err();
         let is_root =
@@ -163,8 +164,12 @@ fn member_with_corrupt_state_writes_no_backup() {
 fn failed_backup_reports_the_cause_and_leaves_no_file() {
     let (_dir, store) = store_of(&chain_of(u64::MAX, 90), options(100));
     let target = TempDir::new().unwrap();
-    let save = |right_count, spoil| {
-        let mut source = Faulty { donor: store.donor().with_part_bytes(2), right_count, spoil };
+    let save = |correct_count, corrupt| {
+        let mut source = Faulty {
+            donor: store.donor().with_part_bytes(2),
+            right_count: correct_count,
+            spoil: corrupt,
+        };
         let result = save_to_file(&mut source, &target.path().join("backup"), &mut |_| {});
         (result, source.right_count)
     };
@@ -172,9 +177,9 @@ fn failed_backup_reports_the_cause_and_leaves_no_file() {
     assert!(request_count > 90, "the writer must be able to outrun the verifier");
     fs::remove_file(target.path().join("backup")).unwrap();
 
-    for right_count in (0..request_count).step_by(3) {
-        let gone = |_| Err(TransferError::Unavailable("gone".to_owned()));
-        assert_eq!(save(right_count, gone).0.unwrap_err().to_string(), "gone");
+    for correct_count in (0..request_count).step_by(3) {
+        let unavailable = |_| Err(TransferError::Unavailable("gone".to_owned()));
+        assert_eq!(save(correct_count, unavailable).0.unwrap_err().to_string(), "gone");
     }
     // The verifier fails at the state, and the writer continues with the blocks.
     let without_state = |part| Ok(if let Part::State(_) = part { Part::Hash(None) } else { part });
@@ -192,8 +197,8 @@ fn bit_flip_in_an_incremental_backup_fails_the_next_save() {
     store.apply(chain.extend());
     let intact = contents(&folder);
     // The next save writes a new position.
-    let is_kept = |name: &str| name.ends_with(".parts") && !name.contains("position-");
-    for (path, bytes) in intact.iter().filter(|(path, _)| is_kept(path.to_str().unwrap())) {
+    let is_reused = |name: &str| name.ends_with(".parts") && !name.contains("position-");
+    for (path, bytes) in intact.iter().filter(|(path, _)| is_reused(path.to_str().unwrap())) {
         let mut flipped = bytes.clone();
         flipped[bytes.len() / 2] ^= 1;
         fs::write(path, flipped).unwrap();
@@ -253,7 +258,7 @@ fn backup_from_a_pruned_member_is_backfilled_from_an_archive_member() {
     let saved = save(&mut full.donor(), &folder).unwrap();
     assert_eq!((saved.first_block, saved.has_all_blocks, saved.block), (1, true, 273));
     let (_target, other) = store_of(&chain_of(0, 0), options(30));
-    other.install(other.stage_backup(&folder, &mut |_| {}).unwrap()).unwrap();
+    other.install(stage_backup_at(&other, &folder).unwrap()).unwrap();
     [1, 20, 273].into_iter().for_each(|number| chain.check_block(&other, number));
 }
 

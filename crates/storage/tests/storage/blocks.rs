@@ -1,4 +1,4 @@
-//! Blocks and their indices, the pool, and what a directory refuses.
+//! Tests stored blocks and their indices, the stored pool, and the errors of opening a directory.
 
 use crate::common::{Chain, IDENTITY, addresses, options, topics};
 use alloy_primitives::{Address, B256};
@@ -43,19 +43,19 @@ fn event_log_index_never_misses_a_block() {
     let search = |query: &LogQuery| -> Vec<u64> {
         store.blocks_with_logs(query).unwrap().map(Result::unwrap).collect()
     };
-    let mut some = |count: usize, of: usize| -> Vec<usize> {
-        (0..rng.random_range(0..=count)).map(|_| rng.random_range(0..of)).collect()
+    let mut random_indices = |count: usize, bound: usize| -> Vec<usize> {
+        (0..rng.random_range(0..=count)).map(|_| rng.random_range(0..bound)).collect()
     };
     let mut exact = 0;
-    let mut named = 0;
+    let mut candidates = 0;
     for _ in 0..300 {
         let pick = |indices: Vec<usize>| indices.into_iter().map(|i| addresses()[i]).collect();
         let query = LogQuery {
-            from: some(1, 2101).first().copied().unwrap_or(0) as u64,
-            to: some(1, 2300).first().copied().unwrap_or(2100) as u64,
-            addresses: pick(some(2, 24)),
+            from: random_indices(1, 2101).first().copied().unwrap_or(0) as u64,
+            to: random_indices(1, 2300).first().copied().unwrap_or(2100) as u64,
+            addresses: pick(random_indices(2, 24)),
             topics: std::array::from_fn(|position| {
-                let indices = if position < 2 { some(2, 6) } else { vec![] };
+                let indices = if position < 2 { random_indices(2, 6) } else { vec![] };
                 indices.into_iter().map(|i| topics()[i]).collect()
             }),
         };
@@ -69,9 +69,12 @@ fn event_log_index_never_misses_a_block() {
             assert!(found.contains(block), "{query:?} misses block {block}");
         }
         exact += expected.len();
-        named += found.len();
+        candidates += found.len();
     }
-    assert!(named < exact * 3, "the index names {named} blocks where {exact} have the logs");
+    assert!(
+        candidates < exact * 3,
+        "the index names {candidates} blocks where {exact} have the logs"
+    );
     let nowhere =
         LogQuery { from: 0, to: u64::MAX, addresses: vec![Address::ZERO], ..Default::default() };
     assert_eq!(search(&nowhere), Vec::<u64>::new());
@@ -113,8 +116,8 @@ fn entries_without_a_block_update_the_applied_position_and_pool() {
         replaced_at: None,
         transaction: chain.random_transaction(),
     };
-    let kept = record(&mut chain, 4);
-    let gone = record(&mut chain, 5);
+    let retained = record(&mut chain, 4);
+    let removed = record(&mut chain, 5);
     let step = |index, pool| AppliedStep {
         applied: AppliedPosition {
             position: Some(LogPosition { term: 1, leader: 2, index }),
@@ -126,7 +129,7 @@ fn entries_without_a_block_update_the_applied_position_and_pool() {
         settings: None,
         development: None,
     };
-    store.apply(step(1, vec![PoolChange::Put(kept.clone()), PoolChange::Put(gone)]));
+    store.apply(step(1, vec![PoolChange::Put(retained.clone()), PoolChange::Put(removed)]));
     store.apply(step(2, vec![PoolChange::Remove(AdmissionId(5))]));
     let last = step(3, vec![PoolChange::Remove(AdmissionId(77))]);
     store.apply(last.clone());
@@ -137,11 +140,11 @@ fn entries_without_a_block_update_the_applied_position_and_pool() {
     assert_eq!(store.persist_blocks().unwrap(), PersistReport::default(), "no block waits");
     assert_eq!(store.persist().unwrap(), persisted);
     assert_eq!(store.persist().unwrap(), persisted, "nothing more to do");
-    assert_eq!(store.pool_records().unwrap(), vec![kept.clone()]);
+    assert_eq!(store.pool_records().unwrap(), vec![retained.clone()]);
     drop(store);
     let store = Store::open_with(dir.path(), options(8)).unwrap();
     assert_eq!(store.applied(), last.applied);
-    assert_eq!(store.pool_records().unwrap(), vec![kept]);
+    assert_eq!(store.pool_records().unwrap(), vec![retained]);
     assert_eq!(store.head(), chain.genesis.header);
 }
 
@@ -340,9 +343,9 @@ fn corrupt_log_entry_is_detected() {
 
     let path = dir.path().join("log/0000000001.wal");
     let mut file = std::fs::read(&path).unwrap();
-    let places: Vec<usize> =
+    let offsets: Vec<usize> =
         (0..file.len() - text.len()).filter(|at| file[*at..].starts_with(text)).collect();
-    places.iter().for_each(|at| file[*at] ^= 1);
+    offsets.iter().for_each(|at| file[*at] ^= 1);
     std::fs::write(&path, file).unwrap();
     let damage = check();
     assert!(damage.len() == 1 && damage[0].problem.contains("log entry 0"), "{damage:?}");

@@ -1,4 +1,4 @@
-//! A chain with random state changes, and what it must read like at every height.
+//! A model chain with random state changes, against which the store is checked at every height.
 
 #![allow(unreachable_pub, reason = "the tests beside this module use all of it")]
 
@@ -15,17 +15,25 @@ use blockraft_primitives::{
     CommittedBlock, LogPosition, MemoryState, PoolChange, PoolRecord, Receipt, SealedBlock,
     SlotChange, StateDiff, StateError, StateReader, Transaction,
 };
-use blockraft_storage::{AppliedStep, Identity, Store, StoreOptions, init};
+use blockraft_storage::{
+    AppliedStep, Identity, StorageError, Store, StoreOptions, init,
+    transfer::{Staged, backup::BackupReader},
+};
 use blockraft_trie::{RootStream, assemble_root};
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 
-/// Enough for every test, small enough to open many.
+/// MDBX map size: large enough for every test, and small enough to open many stores.
 pub const MAP_BYTES: usize = 1 << 30;
 pub const IDENTITY: Identity = Identity { cluster_id: B256::repeat_byte(0xc1), node_id: 7 };
 
 pub fn options(history_blocks: u64) -> StoreOptions {
     StoreOptions { history_blocks, map_bytes_max: MAP_BYTES, ..StoreOptions::default() }
+}
+
+/// Builds a generation for `store` from the backup file or folder at `path`.
+pub fn stage_backup_at(store: &Store, path: &Path) -> Result<Staged, StorageError> {
+    store.stage_from(BackupReader::open(path)?, &mut |_| {})
 }
 
 pub fn addresses() -> Vec<Address> {
@@ -40,7 +48,7 @@ pub fn topics() -> Vec<B256> {
     (0..6u8).map(|i| keccak256([b't', i])).collect()
 }
 
-/// A chain with three funded accounts, one of them with code and storage.
+/// Returns a genesis with three funded accounts, one of them with code and storage.
 pub fn genesis(shards: u8) -> ClusterGenesis {
     let [a, b, c] = addresses()[..3] else { unreachable!() };
     let json = format!(
@@ -63,9 +71,9 @@ pub struct Chain {
     has_large_blocks: bool,
     /// State after each block, from block 0.
     pub states: Vec<MemoryState>,
-    /// From block 1.
+    /// The applied step of each block, from block 1.
     pub steps: Vec<AppliedStep>,
-    /// From block 0.
+    /// All blocks, from block 0.
     pub blocks: Vec<Arc<SealedBlock>>,
     pub pool: BTreeMap<AdmissionId, PoolRecord>,
     /// The pool after each block, from block 0.
@@ -245,7 +253,7 @@ impl Chain {
         }
     }
 
-    /// Changes that an EVM could make: storage belongs to accounts that exist.
+    /// Returns a random diff that an EVM could produce: only existing accounts get storage.
     pub fn random_diff(&mut self) -> StateDiff {
         let state = self.states.last().unwrap().clone();
         let mut codes = BTreeMap::new();
@@ -294,12 +302,13 @@ impl Chain {
         AccountChange::Set(Account { nonce: self.rng.random_range(0..9), balance, code_hash })
     }
 
-    /// Everything that `reader` says must be what the state at `number` says.
+    /// Asserts that `reader` returns the model's state at block `number`.
     pub fn check_state(&self, reader: &impl StateReader, number: u64) {
         self.try_check_state(reader, number).unwrap();
     }
 
-    /// As [`Self::check_state`]; ends with the first error of the reader.
+    /// Compares like [`Self::check_state`], but returns the reader's first error instead of
+    /// panicking.
     pub fn try_check_state(
         &self,
         reader: &impl StateReader,
@@ -322,7 +331,7 @@ impl Chain {
             }
         }
         for address in addresses() {
-            // Where slots became zero one by one, and not yet on disk, they may still count.
+            // Slots that were zeroed one by one may still count as storage until that is persisted.
             let no_storage = !reader.has_storage(address)?;
             assert!(!no_storage || !expected.has_storage(address)?, "block {number} {address}");
         }
@@ -333,28 +342,29 @@ impl Chain {
         Ok(())
     }
 
-    /// A state that a reverse diff led to must be the state at `number`.
+    /// Asserts that `state`, the result of a reverse diff, equals the model's state at block
+    /// `number`.
     pub fn check_same(&self, state: &MemoryState, number: u64) {
         let expected = &self.states[number as usize];
-        let differ: Vec<_> = addresses()
+        let differing: Vec<_> = addresses()
             .into_iter()
             .filter(|a| {
                 state.accounts.get(a) != expected.accounts.get(a)
                     || state.storage.get(a) != expected.storage.get(a)
             })
             .collect();
-        assert!(differ.is_empty(), "going back to {number}, these differ: {differ:?}");
+        assert!(differing.is_empty(), "going back to {number}, these differ: {differing:?}");
     }
 
-    /// Everything that the store says must be what the first blocks up to its head come to.
+    /// Asserts that the store's blocks and states match the model, up to the store's head.
     pub fn check_store(&self, store: &Store, oldest: u64) {
         let head = store.head().number;
         assert_eq!(store.oldest_state(), oldest);
         for number in 0..=head {
             match store.view(number) {
                 Ok(view) if number >= oldest => self.check_state(&view, number),
-                Err(StateError::Pruned { requested, oldest: told }) if number < oldest => {
-                    assert_eq!((requested, told), (number, oldest));
+                Err(StateError::Pruned { requested, oldest: reported }) if number < oldest => {
+                    assert_eq!((requested, reported), (number, oldest));
                 }
                 other => panic!("view at {number}, oldest {oldest}: {other:?}"),
             }
@@ -376,7 +386,8 @@ impl Chain {
         }
     }
 
-    /// The flat state that a trie is built from must be the state at `number`.
+    /// Asserts that the persisted flat state, from which a trie is built, equals the model's state
+    /// at block `number`.
     pub fn check_flat_state(&self, store: &Store, number: u64) {
         self.check_walk(store, u64::MAX, number);
         for number in store.oldest_state()..=number {
@@ -389,32 +400,35 @@ impl Chain {
         }
     }
 
-    /// The flat state of a block behind the one on disk.
+    /// Asserts that the flat state at a block below the persisted head matches the model.
     pub fn check_past_state(&self, store: &Store, number: u64) {
         self.check_walk(store, number, number);
     }
 
-    /// The flat state that is read at block `read_at` must be the state at `number`.
+    /// Asserts that the flat state read at block `read_at` equals the model's state at block
+    /// `number`.
     fn check_walk(&self, store: &Store, read_at: u64, number: u64) {
         let expected = &self.states[number as usize];
-        let disk = store.trie();
+        let trie_store = store.trie();
         let mut found = Vec::new();
-        let all = (B256::ZERO, B256::repeat_byte(0xff));
+        let highest = B256::repeat_byte(0xff);
         for partition in 0..=255 {
-            let mut range = all;
-            (range.0[0], range.1[0]) = (partition, partition);
+            let mut from = B256::ZERO;
+            from[0] = partition;
+            let mut to = highest;
+            to[0] = partition;
             let mut visit = |hashed, account, has_storage| {
                 found.push((hashed, account, has_storage));
                 true
             };
-            disk.accounts(read_at, range, &mut visit).unwrap();
+            trie_store.accounts(read_at, from, to, &mut visit).unwrap();
         }
         assert!(found.is_sorted_by(|a, b| a.0 < b.0));
         let mut accounts = BTreeMap::new();
         for (hashed, account, has_storage) in found {
             let mut slots = BTreeMap::new();
             let mut visit = |slot, value| slots.insert(slot, value).is_none();
-            disk.slots(read_at, hashed, all, &mut visit).unwrap();
+            trie_store.slots(read_at, hashed, B256::ZERO, highest, &mut visit).unwrap();
             assert_eq!(has_storage, !slots.is_empty());
             accounts.insert(hashed, (account, slots));
         }

@@ -3,7 +3,7 @@
 //!
 //! Each test runs itself again in a child process, which aborts inside the store.
 
-use crate::common::{Chain, options};
+use crate::common::{Chain, options, stage_backup_at};
 use blockraft_primitives::AppliedPosition;
 use blockraft_storage::{LogRecord, StorageError, Store, transfer::backup::save_to_file};
 use blockraft_test_support::PowerDisk;
@@ -19,8 +19,9 @@ use tempfile::TempDir;
 const SEED: u64 = 77;
 const SHARDS: u8 = 4;
 const HISTORY: u64 = 6;
-/// How far a node comes by itself, and how far a snapshot then takes it.
+/// Number of blocks that the node applies itself, before it installs a backup.
 const BLOCKS: u64 = 20;
+/// Number of blocks in the backup that the node installs.
 const SNAPSHOT_BLOCKS: u64 = 25;
 
 const POINT: &str = "BLOCKRAFT_CRASH_POINT";
@@ -54,7 +55,7 @@ fn run(datadir: &Path, snapshot: &Path) {
         }
     }
     if store.head().number < SNAPSHOT_BLOCKS {
-        store.install(store.stage_backup(snapshot, &mut |_| {}).unwrap()).unwrap();
+        store.install(stage_backup_at(&store, snapshot).unwrap()).unwrap();
     }
 }
 
@@ -64,12 +65,12 @@ fn run_if_child() -> bool {
     if let Ok(point) = env::var(POINT) {
         let hit: usize = env::var(HIT).unwrap().parse().unwrap();
         let hits = AtomicUsize::new(0);
-        let die = move || {
+        let abort_at_hit = move || {
             if hits.fetch_add(1, Ordering::Relaxed) + 1 == hit {
                 std::process::abort();
             }
         };
-        fail::cfg_callback(point, die).unwrap();
+        fail::cfg_callback(point, abort_at_hit).unwrap();
     }
     run(Path::new(&datadir), Path::new(&env::var(SNAPSHOT).unwrap()));
     true
@@ -129,7 +130,8 @@ fn check_whole(chain: &Chain, datadir: &Path) -> AppliedPosition {
     store.applied()
 }
 
-/// Dies at the first few passes of a point, each in a directory of its own.
+/// Crashes a node at each of the given hits of a fail point, each time in a new directory, and
+/// checks that it recovers.
 fn check(point: &str, hits: &[usize]) {
     check_on(None, point, hits);
 }
@@ -139,13 +141,13 @@ fn check_on(disk: Option<&PowerDisk>, point: &str, hits: &[usize]) {
     if run_if_child() {
         std::process::exit(0);
     }
-    let elsewhere = TempDir::new().unwrap();
-    let snapshot = snapshot_from_elsewhere(&elsewhere);
+    let source_dir = TempDir::new().unwrap();
+    let snapshot = snapshot_from_elsewhere(&source_dir);
     let chain = chain();
     for &hit in hits {
         let dir = disk.map_or_else(TempDir::new, |disk| TempDir::new_in(disk.path())).unwrap();
-        let lived = spawn(dir.path(), &snapshot, Some((point, hit)));
-        assert!(!lived, "{point} is passed at least {hit} times");
+        let has_survived = spawn(dir.path(), &snapshot, Some((point, hit)));
+        assert!(!has_survived, "{point} is passed at least {hit} times");
         match disk {
             Some(disk) if hit.is_multiple_of(2) => disk.cut_during_write_back(hit as u64),
             Some(disk) => disk.cut(),
@@ -217,20 +219,20 @@ fn shard_behind_the_chain_head_is_reported() {
     let chain = chain();
     chain.init(dir.path());
     let shard = dir.path().join("state-02");
-    let kept = dir.path().join("kept");
-    fs::create_dir(&kept).unwrap();
+    let old_copy = dir.path().join("kept");
+    fs::create_dir(&old_copy).unwrap();
     let copy = |from: &Path, to: &Path| {
         for entry in fs::read_dir(from).unwrap() {
             let path = entry.unwrap().path();
             fs::copy(&path, to.join(path.file_name().unwrap())).unwrap();
         }
     };
-    copy(&shard, &kept);
+    copy(&shard, &old_copy);
     let store = Store::open_with(dir.path(), options(HISTORY)).unwrap();
     store.apply(chain.steps[0].clone());
     store.persist().unwrap();
     drop(store);
-    copy(&kept, &shard);
+    copy(&old_copy, &shard);
     let refused = Store::open_with(dir.path(), options(HISTORY));
     assert!(
         matches!(refused, Err(StorageError::ShardBehind { shard: 2, got: 0, expected: 1, .. })),
@@ -244,8 +246,8 @@ fn unreadable_shard_is_reported_with_repair_instructions() {
     chain().init(dir.path());
     let shard = dir.path().join("state-01");
     let refusal = || Store::open_with(dir.path(), options(HISTORY)).unwrap_err().to_string();
-    let (file, advice) =
-        (shard.join("mdbx.dat"), "Put the file back, or run `blockraft db repair`");
+    let file = shard.join("mdbx.dat");
+    let advice = "Put the file back, or run `blockraft db repair`";
     let expected = |problem: &str| {
         format!("state shard 1 is damaged: {}: {problem}. {advice}", file.display())
     };

@@ -1,7 +1,7 @@
 //! Tests on a full file system: no data is lost, reads continue, and writes resume once there is
 //! space.
 
-use crate::common::Chain;
+use crate::common::{Chain, stage_backup_at};
 use blockraft_storage::{
     LogRecord, Maintenance, PlainTables, StorageError, Store, StoreOptions,
     transfer::backup::save_to_file,
@@ -17,7 +17,7 @@ const MOUNTING: &str = "the right to mount a tmpfs";
 struct SmallDisk(TempDir);
 
 impl SmallDisk {
-    /// `None` where this process may not mount.
+    /// Mounts a tmpfs of `mib` MiB. Returns `None` if this process may not mount.
     fn mount(mib: usize) -> Option<Self> {
         let dir = TempDir::new().unwrap();
         let size = format!("size={mib}m");
@@ -110,12 +110,12 @@ fn state_download_reserves_disk_space_for_the_log() {
     let filler = disk.path().join("filler");
     let free = store.disk_space().unwrap().free;
     fs::write(&filler, vec![7; (free - (50 << 20)) as usize]).unwrap();
-    let refused = store.stage_backup(&file, &mut |_| {}).unwrap_err();
+    let refused = stage_backup_at(&store, &file).unwrap_err();
     assert!(matches!(refused, StorageError::NoRoom { .. }) && refused.is_full(), "{refused:?}");
     extend();
 
     empty(&filler);
-    let staged = store.stage_backup(&file, &mut |_| {}).unwrap();
+    let staged = stage_backup_at(&store, &file).unwrap();
     assert!(staged.store().head().number > 0);
 }
 
@@ -258,8 +258,8 @@ fn fill(path: &Path) {
     }
 }
 
-/// Gives a file's space back. Removing it would not, while a child that another test is starting
-/// has a copy of its descriptor.
+/// Frees a file's space by truncating it. Removing it would not free the space while a child that
+/// another test is starting has a copy of its descriptor.
 fn empty(path: &Path) {
     fs::write(path, []).unwrap();
 }

@@ -1,7 +1,7 @@
-//! A start deletes no generation before the one that stays is known to be the newest, and
+//! Opening a directory deletes no generation until the remaining one is known to be the newest, and
 //! generations stay on their volumes.
 
-use crate::common::{Chain, IDENTITY, options};
+use crate::common::{Chain, IDENTITY, options, stage_backup_at};
 use blockraft_storage::{Maintenance, Staging, Store, transfer::backup::save_to_file};
 use blockraft_test_support::ForeignFiles;
 use std::{
@@ -24,10 +24,10 @@ fn backup() -> (Chain, TempDir, PathBuf) {
     (chain, dir, file)
 }
 
-/// Installs a backup and cuts the log behind it, as a transfer does.
+/// Installs a backup and purges the log up to it, as a state transfer does.
 fn install(datadir: &Path, backup: &Path) {
     let store = Store::open_with(datadir, options(8)).unwrap();
-    store.install(store.stage_backup(backup, &mut |_| {}).unwrap()).unwrap();
+    store.install(stage_backup_at(&store, backup).unwrap()).unwrap();
     store.raft_log().purge_to(store.applied().position.unwrap().index, b"purged").unwrap();
 }
 

@@ -1,4 +1,4 @@
-//! The lock of a data directory while many processes start.
+//! Tests the data directory's lock while child processes are being spawned.
 
 use crate::common::{Chain, IDENTITY, options};
 use blockraft_storage::{StorageError, Store, init};

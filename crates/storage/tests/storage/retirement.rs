@@ -1,7 +1,7 @@
 //! A retired generation keeps the database and the log through crashes, on any volume, until it is
 //! removed.
 
-use crate::common::{Chain, IDENTITY, options, passes_in_own_process};
+use crate::common::{Chain, IDENTITY, options, passes_in_own_process, stage_backup_at};
 use blockraft_storage::{
     LogRecord, Sealing, Staging, StorageError, Store, list_retired, remove_retired,
     transfer::backup::save_to_file,
@@ -43,7 +43,7 @@ fn fill(root: &Path, seed: u64, linked: &[&str]) -> (Chain, PathBuf) {
 
 fn transfer(datadir: &Path) {
     let store = open(datadir);
-    let staged = store.stage_backup(&datadir.with_file_name("backup"), &mut |_| {}).unwrap();
+    let staged = stage_backup_at(&store, &datadir.with_file_name("backup")).unwrap();
     store.install(staged).unwrap();
 }
 
@@ -148,22 +148,22 @@ fn interrupted_retirement_in_a_transfer_keeps_the_old_database_in_exactly_one_pl
     }
     for (linked, is_first) in [(&[][..], true), (&["log", "chain"], true), (&["chain"], false)] {
         let source = TempDir::new().unwrap();
-        let (theirs, _) = fill(source.path(), 4, &[]);
+        let (remote_chain, _) = fill(source.path(), 4, &[]);
         // Returns whether the installation has reached the crash point.
         let crashes_at = |point: &str, step: usize| {
             let root = TempDir::new().unwrap();
-            let (mut own, datadir) = fill(root.path(), 3, linked);
+            let (mut local_chain, datadir) = fill(root.path(), 3, linked);
             if !is_first {
                 transfer(&datadir);
             }
             let store = open(&datadir);
             // This block is only in memory.
-            store.apply(own.extend());
+            store.apply(local_chain.extend());
             let applied = store.applied_index().unwrap();
             let record = |index| LogRecord { index, bytes: b"an entry"[..].into() };
             let records: Vec<_> = (1..=applied + 2).map(record).collect();
             store.raft_log().append(&records[1..]).unwrap();
-            let staged = store.stage_backup(&source.path().join("backup"), &mut |_| {}).unwrap();
+            let staged = stage_backup_at(&store, &source.path().join("backup")).unwrap();
             fail::cfg(point, &format!("{step}*off->1*return")).unwrap();
             let result = store.install(staged.retiring("test"));
             fail::remove(point);
@@ -172,13 +172,13 @@ fn interrupted_retirement_in_a_transfer_keeps_the_old_database_in_exactly_one_pl
             let store = open(&datadir);
             assert_eq!(store.raft_log().read(0..99, usize::MAX).unwrap(), records);
             if point == "install-before-switch" {
-                own.check_store(&store, 0);
+                local_chain.check_store(&store, 0);
                 assert_eq!(list_retired(&datadir).unwrap(), []);
             } else {
-                theirs.check_store(&store, 0);
+                remote_chain.check_store(&store, 0);
                 assert_eq!(store.retired_generations(), ["chain-1"]);
                 let retired = open(&datadir.join("retired/chain-1"));
-                own.check_store(&retired, 0);
+                local_chain.check_store(&retired, 0);
                 let tail = retired.raft_log().read(0..99, usize::MAX).unwrap();
                 assert_eq!(tail, records[records.len() - 3..]);
             }

@@ -1,4 +1,4 @@
-//! Writes that fail are repeated.
+//! Tests that a failed persist can be retried.
 
 use crate::common::{Chain, options, passes_in_own_process};
 use blockraft_storage::{StorageError, Store, transfer::Source};
@@ -21,18 +21,18 @@ fn failed_write_can_be_retried_without_affecting_readers() {
         "persist-chain-before-commit",
         "persist-chain-written",
     ];
-    for (step, (point, let_through)) in
+    for (step, (point, skipped_hits)) in
         chain.steps.iter().zip(points.iter().flat_map(|point| [(point, 0), (point, 1), (point, 3)]))
     {
         store.apply(step.clone());
         let before = store.persisted();
-        let shards_too = point.contains("persist-shard-");
-        let let_through = if shards_too { let_through } else { 0 };
-        fail::cfg(*point, &format!("{let_through}*off->1*return->off")).unwrap();
+        let is_per_shard = point.contains("persist-shard-");
+        let skipped_hits = if is_per_shard { skipped_hits } else { 0 };
+        fail::cfg(*point, &format!("{skipped_hits}*off->1*return->off")).unwrap();
         let failed = store.persist();
         assert!(
             matches!(failed, Err(StorageError::Injected { point: at }) if at == *point),
-            "{point} after {let_through}: {failed:?}"
+            "{point} after {skipped_hits}: {failed:?}"
         );
         fail::remove(*point);
         assert_eq!(store.persisted(), before);

@@ -1,4 +1,4 @@
-//! Downloads that start from the member's own database.
+//! Tests state transfers that reuse the member's local database.
 
 use crate::common::{Chain, options};
 use blockraft_storage::{
@@ -22,12 +22,12 @@ impl Source for Recording {
     }
 }
 
-/// A chain that has the blocks of the seed up to `common`, and others from there to `head` if it
-/// `forks`.
-fn chain(common: u64, head: u64, forks: bool) -> Chain {
+/// A chain that has the blocks of the seed up to `common`, and different ones from there to `head`
+/// if `diverges` is set.
+fn chain(common: u64, head: u64, diverges: bool) -> Chain {
     let mut chain = Chain::new(SEED, 2);
     while chain.head() < head {
-        if forks && chain.head() == common {
+        if diverges && chain.head() == common {
             chain.random_diff();
         }
         chain.extend();
@@ -72,7 +72,7 @@ fn transfer(store: &Store, donor: &Store) -> (Reuse, Vec<Request>, bool) {
 fn state_sync_reuses_local_data_that_matches_the_peers_chain() {
     // Inputs: the last common block, the member's head and history, and the donor's history.
     // Expected: the reuse mode and the oldest state afterwards.
-    for (common, own_head, own_history, donor_history, expected, oldest) in [
+    for (common, local_head, local_history, donor_history, expected, oldest) in [
         (40, 40, u64::MAX, 25, Reuse::State, 0),
         (40, 40, u64::MAX, 20, Reuse::State, 0),
         (33, 47, u64::MAX, 30, Reuse::State, 0),
@@ -83,11 +83,13 @@ fn state_sync_reuses_local_data_that_matches_the_peers_chain() {
         (25, 50, 12, 50, Reuse::Blocks, 10),
         (0, 0, u64::MAX, 20, Reuse::Nothing, 40),
     ] {
-        println!("common {common}, head {own_head}, histories {own_history} and {donor_history}");
-        let theirs = chain(common, 60, false);
-        let own = chain(common, own_head, true);
-        let (_donor_dir, donor) = store_of(&theirs, options(donor_history));
-        let (dir, store) = store_of(&own, options(own_history));
+        println!(
+            "common {common}, head {local_head}, histories {local_history} and {donor_history}"
+        );
+        let remote_chain = chain(common, 60, false);
+        let local_chain = chain(common, local_head, true);
+        let (_donor_dir, donor) = store_of(&remote_chain, options(donor_history));
+        let (dir, store) = store_of(&local_chain, options(local_history));
         let (reuse, requests, retired) = transfer(&store, &donor);
         assert_eq!(reuse, expected);
         let pulls_state = requests.iter().any(|request| matches!(request, Request::State { .. }));
@@ -96,57 +98,59 @@ fn state_sync_reuses_local_data_that_matches_the_peers_chain() {
             Request::Blocks { from, .. } => Some(*from),
             _ => None,
         });
-        let kept = if pulls_state { common.min(oldest) } else { common };
-        assert_eq!(first_fetched, Some(kept + 1));
-        assert_eq!(retired, reuse == Reuse::Blocks && own_history == u64::MAX);
+        let last_reused = if pulls_state { common.min(oldest) } else { common };
+        assert_eq!(first_fetched, Some(last_reused + 1));
+        assert_eq!(retired, reuse == Reuse::Blocks && local_history == u64::MAX);
 
         drop(store);
-        let store = Store::open_with(dir.path(), options(own_history)).unwrap();
+        let store = Store::open_with(dir.path(), options(local_history)).unwrap();
         assert_eq!((store.persisted(), store.oldest_state()), (donor.persisted(), oldest));
         assert_eq!(store.pool_records().unwrap(), donor.pool_records().unwrap());
-        theirs.check_store(&store, oldest);
-        theirs.check_flat_state(&store, 60);
+        remote_chain.check_store(&store, oldest);
+        remote_chain.check_flat_state(&store, 60);
     }
 }
 
 #[test]
 fn state_sync_retires_local_blocks_that_no_peer_has() {
-    let theirs = chain(20, 340, false);
-    let own = chain(20, 20, false);
-    let (_donor_dir, donor) = store_of(&theirs, StoreOptions { blocks_kept: 10, ..options(10) });
-    let (dir, store) = store_of(&own, options(u64::MAX));
+    let remote_chain = chain(20, 340, false);
+    let local_chain = chain(20, 20, false);
+    let (_donor_dir, donor) =
+        store_of(&remote_chain, StoreOptions { blocks_kept: 10, ..options(10) });
+    let (dir, store) = store_of(&local_chain, options(u64::MAX));
     let (reuse, _, retired) = transfer(&store, &donor);
     assert_eq!((reuse, retired, store.head_number()), (Reuse::Nothing, true, 340));
-    own.check_store(&Store::open(&dir.path().join("retired/chain-1")).unwrap(), 0);
+    local_chain.check_store(&Store::open(&dir.path().join("retired/chain-1")).unwrap(), 0);
 }
 
 #[test]
 fn state_sync_interrupted_while_copying_local_data_leaves_no_partial_database() {
     let (_donor_dir, donor) = store_of(&chain(20, 30, false), options(30));
-    let own = chain(20, 20, false);
-    let (dir, store) = store_of(&own, options(30));
+    let local_chain = chain(20, 20, false);
+    let (dir, store) = store_of(&local_chain, options(30));
     let plan = store.plan_download(&mut donor.donor(), 0, Reuse::State).unwrap();
     let stop = || Err(TransferError::Unavailable("stopped".to_owned()));
     assert_eq!(store.begin_planned_download(plan, &stop).unwrap_err().to_string(), "stopped");
     assert!(!dir.path().join("generation-1").exists());
-    own.check_store(&store, 0);
+    local_chain.check_store(&store, 0);
 }
 
 #[test]
 fn state_sync_after_a_missed_unwind_retires_only_history_that_the_chain_still_has() {
     const FULL: u64 = u64::MAX;
-    let theirs = chain(0, 290, false);
-    let (_full_dir, full) = store_of(&theirs, options(10));
-    let (_pruned_dir, pruned) = store_of(&theirs, StoreOptions { blocks_kept: 10, ..options(10) });
+    let remote_chain = chain(0, 290, false);
+    let (_full_dir, full) = store_of(&remote_chain, options(10));
+    let (_pruned_dir, pruned) =
+        store_of(&remote_chain, StoreOptions { blocks_kept: 10, ..options(10) });
     // Expected: whether the database is retired, and the first block afterwards.
-    for (claim, common, own_history, donor, expected) in [
+    for (claim, common, local_history, donor, expected) in [
         ("a reset", 0, 5, &full, (false, 0)),
         ("a revert", 3, 5, &full, (false, 0)),
         ("a reset, with all states", 0, FULL, &full, (false, 0)),
         ("a revert, with all states", 3, FULL, &full, (true, 0)),
         ("a donor that cannot show the reset", 0, 5, &pruned, (true, 24)),
     ] {
-        let (_dir, store) = store_of(&chain(common, 12, true), options(own_history));
+        let (_dir, store) = store_of(&chain(common, 12, true), options(local_history));
         let plan = store.plan_download(&mut donor.donor(), 0, Reuse::State).unwrap();
         assert_eq!(plan.shortens_chain, expected.1 > 0, "{claim}");
         let (_, _, is_retired) = transfer(&store, donor);

@@ -69,8 +69,8 @@ fn heal(store: &Store, peer: &Store) {
     while store.maintain_blocks(Sealing::Full).unwrap() {}
 }
 
-/// Every block from `first` on reads as in the model, and searches find all of an account's blocks,
-/// in order.
+/// Asserts that every block from `first` on matches the model, and that searches find all of an
+/// account's blocks, in order.
 fn check(chain: &Chain, store: &Store, first: u64) {
     (first..=chain.head()).for_each(|number| chain.check_block(store, number));
     chain.blocks[first as usize..].iter().for_each(|block| check_excerpts(store, block).unwrap());
@@ -91,7 +91,7 @@ fn check(chain: &Chain, store: &Store, first: u64) {
     }
 }
 
-/// Excerpts of a block hold what a scan of the model's block selects.
+/// Asserts that excerpts of a block hold what a scan of the model's block selects.
 fn check_excerpts(store: &Store, block: &SealedBlock) -> Result<(), StorageError> {
     let check = |selector: Selector<'_>, is_selected: &dyn Fn(&usize) -> bool| {
         let indices = (0..block.transactions.len()).filter(is_selected);
@@ -134,7 +134,7 @@ fn check_excerpts(store: &Store, block: &SealedBlock) -> Result<(), StorageError
     Ok(())
 }
 
-/// Every read gives the model's value or an error.
+/// Asserts that every read returns the model's value or an error.
 fn check_nothing_wrong_is_served(chain: &Chain, store: &Store) {
     for block in &chain.blocks {
         let number = block.number();
@@ -160,9 +160,9 @@ fn chain_survives_segment_sealing_unwinds_and_restarts_in_any_order() {
                 store.unwind(to, AppliedStep::blank(store.applied())).unwrap();
                 chain.steps.truncate(to as usize);
                 chain.states.truncate(to as usize + 1);
-                for gone in chain.blocks.split_off(to as usize + 1) {
-                    assert_eq!(store.number_of(&gone.hash()).unwrap(), None);
-                    let mut txs = gone.transactions.iter();
+                for unwound in chain.blocks.split_off(to as usize + 1) {
+                    assert_eq!(store.number_of(&unwound.hash()).unwrap(), None);
+                    let mut txs = unwound.transactions.iter();
                     assert!(txs.all(|tx| store.transaction(tx.tx_hash()).unwrap().is_none()));
                 }
             }
@@ -225,8 +225,8 @@ fn index_built_while_a_block_file_is_missing_reports_the_gap_until_the_file_retu
         fill(&store, &mut chain, &[8, 10]);
         drop(store);
         let segment = &files(dir.path(), "blocks")[0];
-        let away = dir.path().join("away");
-        fs::rename(segment, &away).unwrap();
+        let moved = dir.path().join("away");
+        fs::rename(segment, &moved).unwrap();
         fs::remove_file(&files(dir.path(), "index")[0]).unwrap();
         let mut store = Store::open_with(dir.path(), options(8)).unwrap();
         while store.maintain_blocks(Sealing::Full).unwrap() {}
@@ -234,7 +234,7 @@ fn index_built_while_a_block_file_is_missing_reports_the_gap_until_the_file_retu
         assert!(matches!(lost, Err(StorageError::IndexIncomplete)), "{lost:?}");
         check_nothing_wrong_is_served(&chain, &store);
 
-        fs::rename(&away, segment).unwrap();
+        fs::rename(&moved, segment).unwrap();
         assert_eq!(store.number_of(&chain.blocks[3].hash()).unwrap(), Some(3));
         if restarts {
             drop(store);
@@ -252,8 +252,8 @@ fn index_built_while_a_block_file_is_missing_reports_the_gap_until_the_file_retu
 fn index_file_built_for_different_blocks_or_another_chain_is_rebuilt() {
     let mut chain = Chain::new(9, 1);
     let mut other = Chain::new(10, 1);
-    let (other_dir, stranger) = open(&other, options(8));
-    fill(&stranger, &mut other, &[6, 12, 13]);
+    let (other_dir, other_store) = open(&other, options(8));
+    fill(&other_store, &mut other, &[6, 12, 13]);
     for is_foreign in [false, true] {
         let (dir, store) = open(&chain, options(8));
         fill(&store, &mut chain, &[6, 12, 13]);
@@ -276,9 +276,9 @@ fn corrupt_block_does_not_stop_archiving_and_is_repaired_only_from_the_same_chai
     let mut chain = Chain::new(3, 1);
     let mut other = Chain::new(4, 1);
     let (_peer_dir, peer) = open(&chain, options(8));
-    let (_other_dir, stranger) = open(&other, options(8));
+    let (_other_dir, other_store) = open(&other, options(8));
     fill(&peer, &mut chain, &[12]);
-    fill(&stranger, &mut other, &[12]);
+    fill(&other_store, &mut other, &[12]);
     let with_tx = chain.blocks.iter().find(|block| !block.transactions.is_empty()).unwrap();
     let in_body = with_tx.transactions[0].nonce().to_be_bytes().to_vec();
     let in_headers = [5, 12].map(|number| chain.blocks[number].header.extra_data.to_vec());
@@ -292,15 +292,16 @@ fn corrupt_block_does_not_stop_archiving_and_is_repaired_only_from_the_same_chai
         let mut stored = vec![0; 1 << 20];
         fs::File::open(&path).unwrap().read_at(&mut stored, 0).unwrap();
         // The first is the row; the head's header has a copy behind it.
-        let places = stored.windows(8).enumerate().filter(|(_, window)| window == bytes);
-        flip(&path, places.map(|(at, _)| at as u64).next().unwrap());
+        let offsets = stored.windows(8).enumerate().filter(|(_, window)| window == bytes);
+        flip(&path, offsets.map(|(at, _)| at as u64).next().unwrap());
         let store = Store::open_with(dir.path(), options(8)).unwrap();
         if is_sealed {
             seal(&store);
         }
         check_nothing_wrong_is_served(&chain, &store);
         assert_eq!(scrub(&store).len(), 1);
-        let refused = store.heal_blocks(&mut |blocks| stranger.block_records(blocks, 1).unwrap());
+        let refused =
+            store.heal_blocks(&mut |blocks| other_store.block_records(blocks, 1).unwrap());
         assert!(matches!(refused, Err(StorageError::Corrupt { .. })), "{refused:?}");
         heal(&store, &peer);
         assert_eq!(scrub(&store), []);

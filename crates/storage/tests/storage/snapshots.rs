@@ -1,6 +1,6 @@
-//! Transfers and backups: pulled in parts, interrupted, saved to files, installed.
+//! Tests state transfers and backups: pulling in parts, resuming, saving to files, and installing.
 
-use crate::common::{Chain, IDENTITY, options};
+use crate::common::{Chain, IDENTITY, options, stage_backup_at};
 use blockraft_primitives::{AppliedPosition, LogPosition, SettingsChange, SettingsRecord};
 use blockraft_storage::{
     AppliedStep, StorageError, Store, init,
@@ -16,7 +16,7 @@ use std::{
 };
 use tempfile::TempDir;
 
-/// Small enough to split a contract's slots.
+/// A part size that is small enough to split a contract's slots.
 const PART_BYTES: usize = 400;
 
 fn store_with(chain: &mut Chain, blocks: u64) -> (TempDir, Store) {
@@ -49,10 +49,10 @@ fn save(store: &Store, dir: &TempDir) -> PathBuf {
 }
 
 fn restore(store: &Store, path: &Path) -> Result<(), StorageError> {
-    store.install(store.stage_backup(path, &mut |_| {})?)
+    store.install(stage_backup_at(store, path)?)
 }
 
-/// The store must have all of the chain, with the history from `oldest` on.
+/// Asserts that the store has all of the chain, with the history from `oldest` on.
 fn check_copy(chain: &Chain, store: &Store, oldest: u64) {
     let head = chain.head();
     assert_eq!(store.head(), chain.blocks[head as usize].header);
@@ -77,8 +77,8 @@ struct Failing<'a> {
 impl Source for Failing<'_> {
     fn fetch(&mut self, request: &Request) -> Result<Part, TransferError> {
         if matches!(request, Request::State { .. } | Request::Blocks { .. }) {
-            let gone = || TransferError::Unavailable("gone".to_owned());
-            self.ranges_left = self.ranges_left.checked_sub(1).ok_or_else(gone)?;
+            let unavailable = || TransferError::Unavailable("gone".to_owned());
+            self.ranges_left = self.ranges_left.checked_sub(1).ok_or_else(unavailable)?;
             self.served.push(*request);
         }
         self.donor.serve(request)
@@ -101,8 +101,11 @@ fn settings_are_persisted_and_included_in_snapshots() {
     let check = |store: &Store| {
         let settings = store.settings();
         assert_eq!(settings.record(), &record);
-        let own = chain.genesis.block_gas_limit();
-        assert_eq!([3, 4].map(|block| settings.at(block).gas_limit), [Some(own), Some(50_000_000)]);
+        let genesis_limit = chain.genesis.block_gas_limit();
+        assert_eq!(
+            [3, 4].map(|block| settings.at(block).gas_limit),
+            [Some(genesis_limit), Some(50_000_000)]
+        );
     };
     check(&store);
     let written = save(&store, &dir);
@@ -257,10 +260,10 @@ fn a_damaged_backup_is_refused_and_changes_nothing() {
     let file = save(&store, &dir);
     let whole = fs::read(&file).unwrap();
     let (_target, other) = empty_store(&chain);
-    let refused = |bytes: &[u8], what: &str| {
+    let refused = |bytes: &[u8], label: &str| {
         fs::write(&file, bytes).unwrap();
         let result = restore(&other, &file);
-        assert!(matches!(result, Err(StorageError::Corrupt { .. })), "{what}: {result:?}");
+        assert!(matches!(result, Err(StorageError::Corrupt { .. })), "{label}: {result:?}");
         assert_eq!(other.applied(), AppliedPosition::default());
         assert_eq!(other.head(), chain.genesis.header);
     };
@@ -313,7 +316,7 @@ fn incremental_backup_appends_only_new_data() {
     let names = fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap().file_name());
     assert_eq!(names.filter(|name| name.to_string_lossy().starts_with("state")).count(), 1);
 
-    // A chain that was reset does not take its backup with it.
+    // A chain that was reset cannot overwrite its backup.
     let (_reset_dir, reset) = empty_store(&chain);
     assert!(save(&reset).unwrap_err().to_string().contains("does not continue block 344"));
     check(&chain, 314);

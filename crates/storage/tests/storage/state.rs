@@ -1,4 +1,4 @@
-//! The state at every height against an oracle in memory, with any part of it on disk.
+//! Compares the state at every height with an in-memory model, however much of it is persisted.
 
 use crate::common::{Chain, addresses, options, slots};
 use alloy_primitives::U256;
@@ -89,21 +89,23 @@ fn history_window_advances_with_the_head() {
 #[test]
 fn frequently_changed_keys_are_readable_at_every_block() {
     const BLOCKS: u64 = 2200;
-    let [account, contract] = [addresses()[5], addresses()[1]];
+    let account = addresses()[5];
+    let contract = addresses()[1];
     let slot = slots()[3];
     let dir = TempDir::new().unwrap();
     let mut chain = Chain::new(8, 1);
     chain.init(dir.path());
     let store = Store::open_with(dir.path(), options(u64::MAX)).unwrap();
-    let held = |number: u64| if number.is_multiple_of(7) { U256::ZERO } else { U256::from(number) };
+    let value_at =
+        |number: u64| if number.is_multiple_of(7) { U256::ZERO } else { U256::from(number) };
     for number in 1..=BLOCKS {
-        let balance = held(number);
+        let balance = value_at(number);
         let change = if balance.is_zero() {
             AccountChange::Deleted
         } else {
             AccountChange::Set(Account { balance, ..Account::default() })
         };
-        let storage = vec![SlotChange { slot, value: held(number) }];
+        let storage = vec![SlotChange { slot, value: value_at(number) }];
         let mut accounts = vec![
             AccountDiff { address: account, change, storage_wiped: false, storage: vec![] },
             AccountDiff {
@@ -124,7 +126,7 @@ fn frequently_changed_keys_are_readable_at_every_block() {
         for number in 1..=head {
             let view = store.view(number).unwrap();
             let balance = view.account(account).unwrap().map_or(U256::ZERO, |a| a.balance);
-            let expected = held(number);
+            let expected = value_at(number);
             assert_eq!((balance, view.storage(contract, slot).unwrap()), (expected, expected));
         }
         assert_eq!(store.view(0).unwrap().account(account).unwrap(), None);
@@ -144,7 +146,8 @@ fn frequently_changed_keys_are_readable_at_every_block() {
     );
 }
 
-/// Records of the tables of all shards that the history has to do with.
+/// Returns the number of records in each table that holds state or its history, summed over all
+/// shards.
 fn records(maintenance: &Maintenance) -> [(&'static str, u64); 4] {
     let sizes = maintenance.sizes();
     ["accounts", "storage", "reverse_diffs", "removals"].map(|name| {
@@ -165,7 +168,7 @@ fn pruned_history_leaves_no_tombstones() {
             store.apply(chain.extend());
             store.persist().unwrap();
         }
-        // A block that changes nothing lets go of all but its own history.
+        // A block without changes prunes all history but its own.
         for _ in 0..2 {
             store.apply(chain.extend_with(StateDiff::default()));
             store.persist().unwrap();
@@ -194,10 +197,10 @@ fn unsupported_directory_format_is_rejected_with_a_clear_error() {
     // The version in the log: big-endian, behind its name.
     let path = dir.path().join("log/mdbx.dat");
     let mut bytes = std::fs::read(&path).unwrap();
-    let places: Vec<usize> =
+    let offsets: Vec<usize> =
         (0..bytes.len() - 11).filter(|at| bytes[*at..].starts_with(b"version\0\0\0\x04")).collect();
-    assert!(!places.is_empty());
-    for at in places {
+    assert!(!offsets.is_empty());
+    for at in offsets {
         bytes[at + 10] = 2;
     }
     std::fs::write(&path, bytes).unwrap();
@@ -219,11 +222,11 @@ fn view_outside_the_history_window_reports_pruned_state() {
     }
     // Pruning lags one persist behind, so that shards can be unwound after a crash.
     assert_eq!(store.oldest_state(), 4);
-    let answers: Vec<_> = addresses().into_iter().map(|address| view.account(address)).collect();
-    for answer in answers {
+    let results: Vec<_> = addresses().into_iter().map(|address| view.account(address)).collect();
+    for result in results {
         assert!(
-            matches!(answer, Err(StateError::Pruned { requested: 0, oldest: 4 })),
-            "{answer:?}"
+            matches!(result, Err(StateError::Pruned { requested: 0, oldest: 4 })),
+            "{result:?}"
         );
     }
 }

@@ -1,5 +1,4 @@
-//! Taking blocks back: everything reads as if they had never been, also after a crash in the
-//! middle.
+//! Tests that after an unwind, the store reads as if the unwound blocks had never been applied.
 
 use crate::common::{Chain, addresses, options};
 use blockraft_primitives::{
@@ -13,11 +12,11 @@ const HISTORY: u64 = 20;
 /// Unwinds the reference chain to block `to`, and returns the changes that restore the pool's
 /// records.
 fn unwind_model(chain: &mut Chain, to: u64) -> Vec<PoolChange> {
-    let kept = chain.pools[to as usize].clone();
-    let gone = chain.pool.keys().filter(|id| kept.iter().all(|record| record.id != **id));
-    let mut changes: Vec<PoolChange> = gone.map(|id| PoolChange::Remove(*id)).collect();
-    changes.extend(kept.iter().cloned().map(PoolChange::Put));
-    chain.pool = kept.into_iter().map(|record| (record.id, record)).collect();
+    let retained = chain.pools[to as usize].clone();
+    let removed = chain.pool.keys().filter(|id| retained.iter().all(|record| record.id != **id));
+    let mut changes: Vec<PoolChange> = removed.map(|id| PoolChange::Remove(*id)).collect();
+    changes.extend(retained.iter().cloned().map(PoolChange::Put));
+    chain.pool = retained.into_iter().map(|record| (record.id, record)).collect();
     chain.steps.truncate(to as usize);
     let count = to as usize + 1;
     chain.states.truncate(count);
@@ -53,32 +52,32 @@ fn unwind_removes_all_traces_of_the_unwound_blocks() {
         let head = chain.head();
         let deepest = store.oldest_state().max(head.saturating_sub(6));
         let to = chain.rng.random_range(deepest..=head);
-        let stays = store.view(to).unwrap();
-        let goes = store.view(head).unwrap();
-        let gone: Vec<_> = chain.blocks[to as usize + 1..].to_vec();
+        let retained_view = store.view(to).unwrap();
+        let unwound_view = store.view(head).unwrap();
+        let unwound: Vec<_> = chain.blocks[to as usize + 1..].to_vec();
         let pool = unwind_model(&mut chain, to);
         let applied = position(&chain, 1000 + round);
         store.unwind(to, AppliedStep { pool, ..AppliedStep::blank(applied) }).unwrap();
-        chain.check_state(&stays, to);
+        chain.check_state(&retained_view, to);
 
         assert_eq!((store.head().number, store.applied()), (to, position(&chain, 1000 + round)));
         store.persist().unwrap();
         assert_eq!(store.persisted(), position(&chain, 1000 + round));
         chain.check_store(&store, store.oldest_state());
         chain.check_flat_state(&store, to);
-        chain.check_state(&stays, to);
-        for block in gone {
+        chain.check_state(&retained_view, to);
+        for block in unwound {
             assert_eq!(store.number_of(&block.hash()).unwrap(), None);
             for tx in &block.transactions {
                 assert_eq!(store.transaction(tx.tx_hash()).unwrap(), None);
             }
         }
         if head > to {
-            let read = goes.account(addresses()[0]);
+            let read = unwound_view.account(addresses()[0]);
             assert!(matches!(read, Err(StateError::UnknownBlock(n)) if n == head), "{read:?}");
         }
         if chain.rng.random_ratio(1, 4) {
-            drop((store, stays, goes));
+            drop((store, retained_view, unwound_view));
             store = Store::open_with(datadir.path(), options(HISTORY)).unwrap();
             chain.check_store(&store, store.oldest_state());
             assert_eq!(store.pool_records().unwrap(), chain.pools[to as usize]);

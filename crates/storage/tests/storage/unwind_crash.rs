@@ -21,8 +21,8 @@ fn opening_the_store_completes_an_interrupted_unwind() {
         let position = Some(LogPosition { term: 4, leader: 1, index: 500 });
         let applied = AppliedPosition { position, ..AppliedPosition::default() };
         fail::cfg(point, "return").unwrap();
-        let died = store.unwind(3, AppliedStep::blank(applied.clone()));
-        assert!(matches!(died, Err(StorageError::Injected { .. })), "{point}: {died:?}");
+        let result = store.unwind(3, AppliedStep::blank(applied.clone()));
+        assert!(matches!(result, Err(StorageError::Injected { .. })), "{point}: {result:?}");
         fail::remove(point);
         drop(store);
 

@@ -18,12 +18,12 @@ pub fn rng(seed: u64) -> SmallRng {
     SmallRng::seed_from_u64(seed)
 }
 
-/// The n-th address that tests know.
+/// Returns the n-th test address.
 pub fn address(n: u64) -> Address {
     Address::left_padding_from(&(n * 0x1_0000_0001).to_be_bytes())
 }
 
-/// The root of a model state, by alloy and from scratch.
+/// Computes the root of a model state from scratch with alloy.
 pub fn expected_root(state: &MemoryState) -> B256 {
     state_root_unhashed(state.accounts.iter().map(|(address, account)| {
         let account = TrieAccount {
@@ -43,15 +43,15 @@ pub fn expected_storage_root(state: &MemoryState, address: Address) -> B256 {
     )
 }
 
-/// How random diffs look.
+/// Parameters of randomly generated state diffs.
 #[derive(Clone, Copy, Debug)]
 pub struct Mix {
     /// Numbers of accounts and slots to draw from.
     pub accounts: u64,
     pub slots: u64,
-    /// Slots that one account change writes, at most.
+    /// Maximum number of slots that one account change writes.
     pub slots_at_once: usize,
-    /// Probabilities in percent.
+    /// Probabilities, in percent, of deleting an account, wiping its storage, and zeroing a slot.
     pub deletions: u32,
     pub wipes: u32,
     pub zeros: u32,
@@ -114,7 +114,7 @@ pub fn random_diff(rng: &mut SmallRng, state: &MemoryState, mix: &Mix, count: us
     diff
 }
 
-/// The diff that takes `after` back to `before`, where `diff` led from one to the other.
+/// Returns the diff that undoes `diff`, which changed `before` into `after`.
 pub fn inverse(diff: &StateDiff, before: &MemoryState, after: &MemoryState) -> StateDiff {
     let accounts = diff.accounts.iter().map(|change| {
         let address = change.address;

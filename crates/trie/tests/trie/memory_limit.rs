@@ -23,7 +23,7 @@ type Key = (B256, Option<B256>);
 type Table = BTreeMap<TriePath, Vec<u8>>;
 type Accounts = BTreeMap<B256, (Account, BTreeMap<B256, U256>)>;
 
-/// The flat state and the trie's table.
+/// An in-memory stand-in for the flat state and the branch table on disk.
 #[derive(Debug, Default)]
 struct Disk {
     accounts: RwLock<Accounts>,
@@ -90,7 +90,7 @@ impl Disk {
         trie
     }
 
-    /// The flat records and the table's records that were read since the last call.
+    /// Returns the numbers of flat state entries and branch records read since the last call.
     fn take_reads(&self) -> (usize, usize) {
         (self.flat_reads.swap(0, Ordering::Relaxed), self.record_reads.swap(0, Ordering::Relaxed))
     }
@@ -168,9 +168,9 @@ struct Model {
 impl Model {
     fn new(genesis: &StateDiff, budget_bytes: usize) -> Self {
         let mut state = MemoryState::default();
-        let mut whole = StateTrie::new();
+        let mut reference = StateTrie::new();
         state.apply(genesis);
-        whole.update(genesis);
+        reference.update(genesis);
         let disk = Arc::new(Disk::default());
         disk.persist(genesis);
         let trie = disk.open(budget_bytes);
@@ -178,7 +178,7 @@ impl Model {
         let flushed = [Tick::LOADED; 256];
         let unpersisted = Vec::new();
         let inverses = Vec::new();
-        Self { state, whole, trie, disk, unpersisted, persisted, flushed, inverses }
+        Self { state, whole: reference, trie, disk, unpersisted, persisted, flushed, inverses }
     }
 
     /// Applies a diff, and returns its inverse.
@@ -189,9 +189,9 @@ impl Model {
             before.storage.extend(self.state.storage.get(address).map(|s| (*address, s.clone())));
         }
         self.state.apply(diff);
-        let mut back = inverse(diff, &before, &self.state);
+        let mut undo = inverse(diff, &before, &self.state);
         let mut stale = self.disk.stale.write().unwrap();
-        for account in &mut back.accounts {
+        for account in &mut undo.accounts {
             let now = self.state.storage.get(&account.address);
             let now = |slot| now.and_then(|slots| slots.get(slot)).copied().unwrap_or_default();
             account.storage =
@@ -206,17 +206,17 @@ impl Model {
         self.trie.push(diff).unwrap();
         assert_eq!(self.trie.root(), self.whole.root());
         self.unpersisted.push((diff.clone(), self.trie.tick()));
-        back
+        undo
     }
 
     fn apply(&mut self, diff: &StateDiff) {
-        let back = self.write(diff);
-        self.inverses.push(back);
+        let undo = self.write(diff);
+        self.inverses.push(undo);
     }
 
     fn unwind(&mut self) {
-        if let Some(back) = self.inverses.pop() {
-            self.write(&back);
+        if let Some(undo) = self.inverses.pop() {
+            self.write(&undo);
         }
     }
 
@@ -244,11 +244,12 @@ impl Model {
         }
     }
 
-    /// Loses the trie, and opens it again over a table that may be behind.
+    /// Simulates a crash: drops the trie, and reopens it over a branch table that may be behind.
     fn crash(&mut self, budget_bytes: usize) {
         self.persist(usize::MAX);
         self.trie = self.disk.open(budget_bytes);
-        (self.persisted, self.flushed) = (Tick::LOADED, [Tick::LOADED; 256]);
+        self.persisted = Tick::LOADED;
+        self.flushed = [Tick::LOADED; 256];
         assert_eq!(self.trie.root(), self.whole.root());
     }
 
@@ -282,7 +283,7 @@ fn check_history(seed: u64, mix: Mix, diff_len_max: usize, steps: usize) {
     assert!(*model.disk.table.read().unwrap() == model.disk.table_from_scratch(), "other records");
 }
 
-/// Sets accounts without storage.
+/// Returns a diff that sets random accounts without storage.
 fn accounts(rng: &mut SmallRng, numbers: impl Iterator<Item = u64>) -> StateDiff {
     let account = |number| AccountDiff {
         address: address(number),
@@ -293,7 +294,7 @@ fn accounts(rng: &mut SmallRng, numbers: impl Iterator<Item = u64>) -> StateDiff
     StateDiff { accounts: numbers.map(account).collect(), codes: Vec::new() }
 }
 
-/// Sets slots of account 0.
+/// Returns a diff that sets a range of slots of account 0 to `value`.
 fn slots(rng: &mut SmallRng, numbers: Range<u64>, value: u64) -> StateDiff {
     let mut diff = accounts(rng, 0..1);
     let slot = |slot| SlotChange { slot: U256::from(slot), value: U256::from(value) };
@@ -428,17 +429,17 @@ fn applying_transaction_writes_incrementally_yields_the_block_state_root() {
         let mix = Mix { accounts: 200, deletions: 20, ..Mix::default() };
         let mut state = MemoryState::default();
         let mut streamed = StateTrie::new();
-        let mut whole = StateTrie::new();
+        let mut reference = StateTrie::new();
         for _ in 0..10 {
             // The write sets of one block's transactions: later ones write over earlier ones.
             for _ in 0..20 {
                 let diff = random_diff(&mut rng, &state, &mix, 5);
                 state.apply(&diff);
                 streamed.push(&diff).unwrap();
-                whole.update(&diff);
-                whole.root();
+                reference.update(&diff);
+                reference.root();
             }
-            assert_eq!(streamed.root(), whole.root());
+            assert_eq!(streamed.root(), reference.root());
             assert_eq!(streamed.root(), expected_root(&state));
         }
     }

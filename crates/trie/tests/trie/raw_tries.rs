@@ -1,15 +1,15 @@
 //! Tries over unhashed keys: long shared prefixes, embedded nodes, collapsing extensions.
 
-use crate::common::rng;
+use crate::{common::rng, reference_trie::reference_root};
 use alloy_primitives::{B256, Bytes};
 use alloy_trie::{HashBuilder, Nibbles};
-use blockraft_trie::{RawTrie, plain_root};
+use blockraft_trie::RawTrie;
 use proptest::prelude::*;
 use rand::Rng;
 use std::collections::BTreeMap;
 
 fn plain(values: &BTreeMap<B256, Bytes>) -> B256 {
-    plain_root(&values.iter().map(|(key, value)| (key.to_vec(), value.to_vec())).collect())
+    reference_root(&values.iter().map(|(key, value)| (key.to_vec(), value.to_vec())).collect())
 }
 
 #[test]
@@ -42,7 +42,7 @@ fn trie_root_is_correct_with_long_values() {
     }
 }
 
-/// A key of few different nibbles at the places given, so that prefixes are shared in all lengths.
+/// Generates a key with few non-zero nibbles, so that keys share prefixes of every length.
 fn key() -> impl Strategy<Value = B256> {
     prop::collection::vec((0usize..64, 1u8..4), 0..4).prop_map(|nibbles| {
         let mut key = B256::ZERO;

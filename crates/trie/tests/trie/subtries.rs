@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 type FlatAccounts = BTreeMap<B256, (Account, BTreeMap<B256, U256>)>;
 
-/// The state as the flat store has it: sorted, by hashes.
+/// Converts a state to its flat form, sorted by hashed address and hashed slot.
 fn flat(state: &MemoryState) -> FlatAccounts {
     let accounts = state.accounts.iter().map(|(address, account)| {
         let slots = state.storage.get(address).into_iter().flatten();
@@ -29,7 +29,7 @@ fn build(flat: &FlatAccounts) -> StateTrie {
     .unwrap()
 }
 
-/// A state after `changes` changes, and its trie built by updates.
+/// Returns a state after four random diffs of `count` accounts, and its trie built by updates.
 fn random_state(seed: u64, count: usize, mix: Mix) -> (MemoryState, StateTrie) {
     let mut rng = rng(seed);
     let mut state = MemoryState::default();

@@ -1,10 +1,12 @@
-//! The public TrieTests (ethereum/tests), those of hashed keys through the arena trie as well.
+//! Runs the public TrieTests (ethereum/tests) on the reference trie, and those with 32-byte keys
+//! also on the arena trie.
 
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "helpers of tests may stop a test")]
 
+use crate::reference_trie::reference_root;
 use alloy_primitives::{B256, Bytes, hex, keccak256};
 use blockraft_test_support::packs;
-use blockraft_trie::{RawTrie, plain_root};
+use blockraft_trie::RawTrie;
 use serde_json::Value;
 use std::collections::BTreeMap;
 
@@ -16,7 +18,7 @@ fn bytes(value: &Value) -> Vec<u8> {
     }
 }
 
-/// The writes of a test in order; an empty value removes.
+/// Returns a test's writes in order. An empty value removes its key.
 fn writes(test: &Value) -> Vec<(Vec<u8>, Vec<u8>)> {
     match &test["in"] {
         Value::Array(pairs) => pairs.iter().map(|p| (bytes(&p[0]), bytes(&p[1]))).collect(),
@@ -28,7 +30,7 @@ fn writes(test: &Value) -> Vec<(Vec<u8>, Vec<u8>)> {
     }
 }
 
-/// Applies the writes to an arena trie, taking the root as often as `every` says.
+/// Applies the writes to an arena trie, computing the root after every `every` writes.
 fn arena_root(writes: &[(Vec<u8>, Vec<u8>)], every: usize) -> B256 {
     let mut trie = RawTrie::default();
     for (index, (key, value)) in writes.iter().enumerate() {
@@ -61,7 +63,7 @@ fn ethereum_trie_tests_produce_the_expected_roots() {
                 }
             }
             let values: BTreeMap<Vec<u8>, Vec<u8>> = writes.iter().cloned().collect();
-            assert_eq!(plain_root(&values), root, "{name} {test_name} by definition");
+            assert_eq!(reference_root(&values), root, "{name} {test_name} by definition");
             by_definition += 1;
             if writes.iter().all(|(key, _)| key.len() == 32) {
                 assert_eq!(arena_root(&writes, 1), root, "{name} {test_name}, root each time");

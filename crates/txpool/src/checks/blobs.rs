@@ -1,7 +1,7 @@
 //! Validation of blob sidecars (EIP-4844): versioned hashes, commitments and proofs.
 //!
 //! Sidecars have one proof per blob before Osaka, and cell proofs (EIP-7594) from Osaka on. The
-//! fork at the head decides which kind the pool holds. Blob proofs that arrive after Osaka are
+//! hardfork at the head decides which kind the pool holds. Blob proofs that arrive after Osaka are
 //! converted, as in geth.
 
 use crate::BlobError;
@@ -24,8 +24,8 @@ pub fn load_trusted_setup() -> &'static KzgSettings {
     c_kzg::ethereum_kzg_settings(0)
 }
 
-/// Checks the blobs of a transaction, and returns it with the proofs of the fork. Its hash stays
-/// the same.
+/// Checks the blobs of a transaction, and returns it with the kind of proofs that the hardfork
+/// requires. Its hash stays the same.
 pub(super) fn verified(
     signed: Signed<TxEip4844Variant>,
     osaka: bool,
@@ -59,32 +59,32 @@ fn check(tx: &TxEip4844Variant, osaka: bool) -> Result<(), BlobError> {
         .map_err(|error| BlobError::Kzg(error.to_string()))
 }
 
-/// The maximum blob fee of a transaction, wei.
+/// Returns the maximum blob fee of a transaction, in wei.
 pub(crate) fn blob_cost(blobs: usize, max_fee_per_blob_gas: u128) -> U256 {
     U256::from(blobs as u64 * DATA_GAS_PER_BLOB) * U256::from(max_fee_per_blob_gas)
 }
 
-/// Checks the number of blobs that a transaction names.
-pub(super) fn check_count(hashes: u64) -> Result<(), BlobError> {
-    if hashes == 0 {
+/// Checks the number of blob hashes in a transaction.
+pub(super) fn check_count(hash_count: u64) -> Result<(), BlobError> {
+    if hash_count == 0 {
         return Err(BlobError::NoBlobs);
     }
     let permitted = BLOBS_PER_TX_MAX as u64;
-    if hashes > permitted {
-        return Err(BlobError::TooManyBlobs { have: hashes, permitted });
+    if hash_count > permitted {
+        return Err(BlobError::TooManyBlobs { have: hash_count, permitted });
     }
     Ok(())
 }
 
-fn check_counts(sidecar: &BlobTransactionSidecarVariant, hashes: u64) -> Result<(), BlobError> {
-    check_count(hashes)?;
+fn check_counts(sidecar: &BlobTransactionSidecarVariant, hash_count: u64) -> Result<(), BlobError> {
+    check_count(hash_count)?;
     let blobs = sidecar.blobs().len() as u64;
-    if blobs != hashes {
-        return Err(BlobError::BlobCount { blobs, hashes });
+    if blobs != hash_count {
+        return Err(BlobError::BlobCount { blobs, hashes: hash_count });
     }
     let commitments = sidecar.commitments().len() as u64;
-    if commitments != hashes {
-        return Err(BlobError::CommitmentCount { commitments, hashes });
+    if commitments != hash_count {
+        return Err(BlobError::CommitmentCount { commitments, hashes: hash_count });
     }
     Ok(())
 }

@@ -107,8 +107,8 @@ fn undecodable_transaction_bytes_are_rejected() {
     assert!(matches!(decode(&raw, &rules()), Err(PoolError::Rlp(_))));
 }
 
-/// Every prefix and every single wrong byte is refused or is another transaction, and nothing
-/// panics.
+/// Every truncation is refused, every corrupted byte is refused or yields another transaction, and
+/// nothing panics.
 #[test]
 fn corrupted_bytes_never_decode_to_the_original_transaction() {
     for tx in [sign(legacy()), sign(eip1559()), sign(eip7702())] {

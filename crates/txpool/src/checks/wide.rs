@@ -1,6 +1,6 @@
 //! Transactions with fees of more than 128 bits. They can be signed and break no rule of their
-//! fork, but a single unit of gas would cost more than all ether. alloy's types cannot hold such
-//! fees, so these transactions are checked from their bytes.
+//! hardfork, but a single unit of gas would cost more than all ether. alloy's types cannot hold
+//! such fees, so these transactions are checked from their bytes.
 
 use super::{
     AdmissionRules, check_chain_id, check_fee_cap, check_gas, check_limits, check_type,
@@ -12,7 +12,7 @@ use alloy_primitives::{Address, B256, U256, keccak256};
 use alloy_rlp::Header;
 use blockraft_primitives::limits::TX_SIZE_MAX;
 
-/// Fields of a signature, at the end of every transaction.
+/// Number of RLP fields of the signature at the end of every transaction.
 const SIGNATURE_FIELD_COUNT: usize = 3;
 
 /// A valid transaction whose fee exceeds all ether.
@@ -22,7 +22,7 @@ pub struct UnpayableTransaction {
     pub hash: B256,
     /// The sender.
     pub sender: Address,
-    /// Gas limit times fee cap plus value, wei.
+    /// The maximum cost in wei: gas limit times fee cap, plus value.
     pub cost: U256,
     /// The transaction with the highest fees that alloy's type can hold. The signature does not
     /// cover this form.
@@ -47,8 +47,8 @@ pub fn check_unpayable(
 /// Returns the gateway's error for a transaction with a fee wider than 128 bits, or `None` for any
 /// other input.
 pub(super) fn refusal(raw: &[u8], rules: &AdmissionRules) -> Option<PoolError> {
-    let judged = check_unpayable(raw, rules)?;
-    Some(match judged {
+    let verdict = check_unpayable(raw, rules)?;
+    Some(match verdict {
         Ok(UnpayableTransaction { cost, .. }) => PoolError::Unpayable { cost },
         Err(error) => error,
     })
@@ -69,7 +69,7 @@ impl WideTransaction {
             tx_type @ 0..=0x7f => (TxType::try_from(*tx_type).ok()?, &raw[1..]),
             _ => (TxType::Legacy, raw),
         };
-        let (tip_at, fee_cap_at) = match tx_type {
+        let (tip_index, fee_cap_index) = match tx_type {
             TxType::Legacy => (1, 1),
             TxType::Eip2930 => (2, 2),
             TxType::Eip1559 | TxType::Eip7702 => (2, 3),
@@ -80,20 +80,20 @@ impl WideTransaction {
         let mut fields = fields(list)?;
         let signed_count = fields.len().checked_sub(SIGNATURE_FIELD_COUNT)?;
         let original = fields[..signed_count].to_vec();
-        let tip = fee(fields.get(tip_at)?)?;
-        let fee_cap = fee(fields.get(fee_cap_at)?)?;
+        let tip = fee(fields.get(tip_index)?)?;
+        let fee_cap = fee(fields.get(fee_cap_index)?)?;
         let is_wide = |fee: Option<U256>| fee.is_none_or(|fee| fee > U256::from(u128::MAX));
         if !is_wide(tip) && !is_wide(fee_cap) {
             return None;
         }
         let highest = alloy_rlp::encode(u128::MAX);
-        for (at, fee) in [(tip_at, tip), (fee_cap_at, fee_cap)] {
+        for (index, fee) in [(tip_index, tip), (fee_cap_index, fee_cap)] {
             if is_wide(fee) {
-                fields[at] = &highest;
+                fields[index] = &highest;
             }
         }
         let narrowed = decode_envelope(&[prefix, &list_of(&fields)].concat(), TX_SIZE_MAX).ok()?;
-        let signed = match (tx_type, narrowed.chain_id()) {
+        let signature_hash = match (tx_type, narrowed.chain_id()) {
             (TxType::Legacy, Some(chain_id)) => {
                 let tail = [alloy_rlp::encode(chain_id), vec![0x80], vec![0x80]];
                 let tail = tail.iter().map(Vec::as_slice);
@@ -102,7 +102,7 @@ impl WideTransaction {
             }
             _ => keccak256([prefix, &list_of(&original)].concat()),
         };
-        Some(Self { narrowed, fee_cap, tip, signed })
+        Some(Self { narrowed, fee_cap, tip, signed: signature_hash })
     }
 
     /// Applies the same checks as for other transactions, in the same order. Returns the sender and

@@ -23,7 +23,7 @@ const NONCE_GAP_MAX_V1: u64 = 64;
 /// The result of applying an `Admit` entry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct AdmitResult {
-    /// One for each transaction of the batch, in its order.
+    /// The admission id or the error of each transaction, in batch order.
     pub verdicts: Vec<Result<AdmissionId, PoolError>>,
     /// The changes for storage to write.
     pub changes: Vec<PoolChange>,
@@ -48,8 +48,8 @@ impl PrecheckedBatch {
 
     /// Merges the verdicts on the proposed transactions with the early refusals. A "nonce too low"
     /// error becomes "already known" if the transaction itself is in the chain, because resending
-    /// it is not an error. Only the leader can tell, because other nodes may not have applied that
-    /// block yet.
+    /// it is not an error. Only the leader can detect this, because other nodes may not have
+    /// applied that block yet.
     pub fn verdicts(
         self,
         passed: Vec<Result<(), PoolError>>,
@@ -93,9 +93,9 @@ impl Pool {
             .or_else(|_| self.check_capacity(tx.encode_2718_len()))
     }
 
-    /// [`Self::check_early`] for a batch, before the leader's shell passes it to the
-    /// [`Leader`](blockraft_replica::Leader). `is_contract` distinguishes contract code from
-    /// delegations (EIP-7702), because contracts cannot send transactions (EIP-3607).
+    /// Applies [`Self::check_early`] to each transaction of a batch, before the leader proposes it.
+    /// `is_contract` distinguishes contract code from delegations (EIP-7702), because contracts
+    /// cannot send transactions (EIP-3607).
     pub fn precheck(
         &self,
         transactions: Vec<Transaction>,
@@ -144,18 +144,19 @@ impl Pool {
     pub fn admit_with(
         &mut self,
         index: u64,
-        AdmitBatch { transactions }: &AdmitBatch,
+        batch: &AdmitBatch,
         accounts: &AddressMap<Account>,
         rules: &AdmissionRules,
         workers: Option<&dyn PoolWorkers>,
     ) -> AdmitResult {
+        let transactions = &batch.transactions;
         let mut result = AdmitResult {
             verdicts: Vec::with_capacity(transactions.len()),
             changes: Vec::with_capacity(transactions.len()),
             readied: Vec::with_capacity(transactions.len()),
         };
         if let Some(workers) = workers {
-            self.admit_in_parallel(index, transactions, (accounts, rules), workers, &mut result);
+            self.admit_in_parallel(index, transactions, accounts, rules, workers, &mut result);
         }
         for tx in &transactions[result.verdicts.len()..] {
             let verdict = self.enter(index, tx, accounts[&tx.signer()], rules, &mut result);
@@ -180,13 +181,20 @@ impl Pool {
         check_sender(tx, account, pooled, rules)?;
         self.check_capacity(bytes)?;
         let old = pooled.and_then(|sender| sender.slot(tx.nonce()));
-        let place = old.filter(|_| rules.version >= ClusterVersion::V2).map(|old| old.place);
+        let selection_position =
+            old.filter(|_| rules.version >= ClusterVersion::V2).map(|old| old.place);
         let transaction = tx.clone();
-        let record = PoolRecord { id, admitted_at: index, replaced_at: None, transaction, place };
+        let record = PoolRecord {
+            id,
+            admitted_at: index,
+            replaced_at: None,
+            transaction,
+            place: selection_position,
+        };
         let replaced = self.put_live(&record, account.nonce);
         if let Some(old) = &replaced {
-            let departure = Departure::Replaced { by: *tx.tx_hash() };
-            result.changes.push(self.retire_record(old.id, index, departure));
+            let reason = Departure::Replaced { by: *tx.tx_hash() };
+            result.changes.push(self.retire_record(old.id, index, reason));
         }
         result.changes.push(PoolChange::Put(record.clone()));
         self.put_record(record, bytes);
@@ -245,11 +253,11 @@ fn check_basics(
 }
 
 /// Enforces cluster version 1's limit on the distance of a nonce from the sender's next nonce,
-/// `gapped`.
-fn check_gap(tx: &Transaction, gapped: u64) -> Result<(), PoolError> {
+/// `next_nonce`.
+fn check_gap(tx: &Transaction, next_nonce: u64) -> Result<(), PoolError> {
     let gap_max = if tx.is_eip4844() { 0 } else { NONCE_GAP_MAX_V1 };
-    if tx.nonce() > gapped.saturating_add(gap_max) {
-        return Err(PoolError::NonceTooHigh { nonce: tx.nonce(), gapped });
+    if tx.nonce() > next_nonce.saturating_add(gap_max) {
+        return Err(PoolError::NonceTooHigh { nonce: tx.nonce(), gapped: next_nonce });
     }
     Ok(())
 }
@@ -280,7 +288,7 @@ fn check_against_pooled(
 ) -> Result<(), PoolError> {
     let cost = cost_of(tx);
     let queued = sender.executable_cost;
-    let blobs = tx.is_eip4844();
+    let is_blob = tx.is_eip4844();
     if is_reserved(tx, sender, rules.version) {
         return Err(PoolError::AddressReserved);
     }
@@ -299,7 +307,7 @@ fn check_against_pooled(
     }
     let Some(old) = old else {
         let pooled = sender.slots.len();
-        let max = if blobs {
+        let max = if is_blob {
             limits::POOL_BLOB_TX_PER_SENDER_MAX
         } else {
             limits::POOL_TX_PER_SENDER_MAX
@@ -332,7 +340,7 @@ fn is_reserved(tx: &Transaction, sender: &Sender, version: ClusterVersion) -> bo
     } else {
         sender.slots.range(..sender.position(tx.nonce().saturating_add(1))).next_back()
     };
-    neighbour.is_some_and(|slot| slot.transaction.is_eip4844() != tx.is_eip4844())
+    neighbour.is_some_and(|entry| entry.transaction.is_eip4844() != tx.is_eip4844())
 }
 
 /// Returns whether `tx` pays enough to replace `old`.
@@ -340,13 +348,16 @@ fn outbids_pooled(tx: &Transaction, old: &Transaction, rules: &AdmissionRules) -
     if !rules.chain.requires_price_bump {
         return tx.max_fee_per_gas() > old.max_fee_per_gas();
     }
-    let blobs = tx.is_eip4844();
-    let percent =
-        if blobs { limits::POOL_BLOB_PRICE_BUMP_PERCENT } else { limits::POOL_PRICE_BUMP_PERCENT };
+    let is_blob = tx.is_eip4844();
+    let percent = if is_blob {
+        limits::POOL_BLOB_PRICE_BUMP_PERCENT
+    } else {
+        limits::POOL_PRICE_BUMP_PERCENT
+    };
     let blob_fee = |tx: &Transaction| tx.max_fee_per_blob_gas().unwrap_or_default();
     outbids(tx.max_fee_per_gas(), old.max_fee_per_gas(), percent)
         && outbids(tip_cap(tx), tip_cap(old), percent)
-        && (!blobs || outbids(blob_fee(tx), blob_fee(old), percent))
+        && (!is_blob || outbids(blob_fee(tx), blob_fee(old), percent))
 }
 
 fn tip_cap(tx: &Transaction) -> u128 {

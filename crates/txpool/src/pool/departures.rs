@@ -1,4 +1,4 @@
-//! Why transactions left the pool without a receipt.
+//! Records why transactions left the pool without being included in a block.
 //!
 //! This information is only reported to clients. It is kept in memory and affects no decision.
 
@@ -14,34 +14,36 @@ pub enum Departure {
         /// The replacement's hash.
         by: B256,
     },
-    /// A block used its nonce: for another transaction, or for an authorization (EIP-7702).
+    /// A block used the transaction's nonce: for another transaction, or for an authorization
+    /// (EIP-7702).
     NonceUsed,
-    /// The sender's balance fell below its cost.
+    /// The sender's balance fell below the transaction's cost.
     Unaffordable,
-    /// The pool was nearly full.
+    /// The transaction was evicted from a nearly full pool.
     Evicted,
-    /// It waited behind a nonce gap for its whole lifetime.
+    /// The transaction waited behind a nonce gap for its whole lifetime.
     Expired,
-    /// A block dropped it.
+    /// A block dropped the transaction instead of including it.
     Dropped(DropReason),
-    /// A client of a development chain removed it, or its block was unwound and it was not
-    /// readmitted.
+    /// A client of a development chain removed the transaction, or its block was unwound and it was
+    /// not readmitted.
     Removed,
-    /// An allowlist stopped allowing it.
+    /// An allowlist stopped allowing the transaction.
     NotAuthorized,
 }
 
-/// The latest departures, by transaction hash.
+/// The reasons for the latest removals from the pool, by transaction hash.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Departures {
-    /// Each departure with its sequence number. A transaction that is sent again can leave again.
+    /// The sequence number and reason of each transaction's latest removal. A transaction that is
+    /// resubmitted can be removed again.
     by_hash: B256Map<(u64, Departure)>,
-    /// The departures in order, oldest first.
+    /// The removals in order, oldest first.
     order: VecDeque<(u64, B256)>,
 }
 
 impl Departures {
-    pub(super) fn record(&mut self, hash: B256, departure: Departure) {
+    pub(super) fn record(&mut self, hash: B256, reason: Departure) {
         let sequence = self.order.back().map_or(0, |(last, _)| last + 1);
         if self.order.len() == POOL_DEPARTURE_COUNT_MAX
             && let Some((oldest, hash)) = self.order.pop_front()
@@ -50,11 +52,11 @@ impl Departures {
             self.by_hash.remove(&hash);
         }
         self.order.push_back((sequence, hash));
-        self.by_hash.insert(hash, (sequence, departure));
+        self.by_hash.insert(hash, (sequence, reason));
     }
 
     pub(super) fn get(&self, hash: &B256) -> Option<Departure> {
-        self.by_hash.get(hash).map(|(_, departure)| *departure)
+        self.by_hash.get(hash).map(|(_, reason)| *reason)
     }
 }
 
@@ -66,12 +68,12 @@ mod tests {
     #[test]
     fn pool_removal_history_evicts_oldest_and_refreshes_repeated_entries() {
         let hash = |n: usize| B256::from(U256::from(n));
-        let mut departures = Departures::default();
-        (0..POOL_DEPARTURE_COUNT_MAX).for_each(|n| departures.record(hash(n), Departure::Evicted));
-        departures.record(hash(1), Departure::Expired);
-        departures.record(hash(usize::MAX), Departure::Removed);
-        let known = [0, 1, 2].map(|n| departures.get(&hash(n)));
+        let mut history = Departures::default();
+        (0..POOL_DEPARTURE_COUNT_MAX).for_each(|n| history.record(hash(n), Departure::Evicted));
+        history.record(hash(1), Departure::Expired);
+        history.record(hash(usize::MAX), Departure::Removed);
+        let known = [0, 1, 2].map(|n| history.get(&hash(n)));
         assert_eq!(known, [None, Some(Departure::Expired), Some(Departure::Evicted)]);
-        assert_eq!(departures.by_hash.len(), POOL_DEPARTURE_COUNT_MAX);
+        assert_eq!(history.by_hash.len(), POOL_DEPARTURE_COUNT_MAX);
     }
 }

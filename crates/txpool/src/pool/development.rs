@@ -16,16 +16,17 @@ impl Pool {
     pub fn drop_transactions(
         &mut self,
         index: u64,
-        is_wanted: impl Fn(&Transaction) -> bool,
+        should_drop: impl Fn(&Transaction) -> bool,
     ) -> (Vec<B256>, Vec<PoolChange>) {
         let mut changes = Vec::new();
         self.forget_retired(index, &mut changes);
-        let wanted = self.live_transactions().filter(|(_, tx)| is_wanted(tx));
-        let wanted: Vec<(AdmissionId, B256)> = wanted.map(|(id, tx)| (id, *tx.tx_hash())).collect();
-        for (id, _) in &wanted {
+        let selected = self.live_transactions().filter(|(_, tx)| should_drop(tx));
+        let selected: Vec<(AdmissionId, B256)> =
+            selected.map(|(id, tx)| (id, *tx.tx_hash())).collect();
+        for (id, _) in &selected {
             self.drop_one(*id, Departure::Removed, &mut changes);
         }
-        (wanted.into_iter().map(|(_, hash)| hash).collect(), changes)
+        (selected.into_iter().map(|(_, hash)| hash).collect(), changes)
     }
 
     /// Replaces the pool's content with the valid ones of these transactions, at log index `index`.
@@ -39,18 +40,23 @@ impl Pool {
     ) -> Vec<PoolChange> {
         let mut changes: Vec<PoolChange> =
             self.records.keys().map(|id| PoolChange::Remove(*id)).collect();
-        let mut departures = std::mem::take(&mut self.departures);
-        self.transactions().for_each(|tx| departures.record(*tx.tx_hash(), Departure::Removed));
-        *self =
-            Self { next_id: self.next_id, departures, capacity: self.capacity, ..Self::default() };
+        let mut removal_history = std::mem::take(&mut self.departures);
+        self.transactions()
+            .for_each(|tx| removal_history.record(*tx.tx_hash(), Departure::Removed));
+        *self = Self {
+            next_id: self.next_id,
+            departures: removal_history,
+            capacity: self.capacity,
+            ..Self::default()
+        };
         let admitted = self.admit(index, &AdmitBatch { transactions }, account_of, rules);
         changes.extend(admitted.changes);
         changes
     }
 
     pub(super) fn live_transactions(&self) -> impl Iterator<Item = (AdmissionId, &Transaction)> {
-        let live = self.records.values().filter(|held| held.record.replaced_at.is_none());
-        live.map(|held| (held.record.id, &held.record.transaction))
+        let live = self.records.values().filter(|entry| entry.record.replaced_at.is_none());
+        live.map(|entry| (entry.record.id, &entry.record.transaction))
     }
 }
 

@@ -56,8 +56,8 @@ impl Pool {
         self.gapped_count() > gapped || (is_full && can_evict)
     }
 
-    /// Applies the `MakeRoom` entry at log index `index`. Blocks that are applied later were cut
-    /// when the leader's pool had applied `pool_index` at least.
+    /// Applies the `MakeRoom` entry at log index `index`. Every block that is applied later was cut
+    /// from a pool that had applied at least `pool_index`.
     pub fn make_room(&mut self, index: u64, pool_index: u64) -> Vec<PoolChange> {
         self.evict_down_to(&self.capacity.low_watermark(), index, pool_index)
     }
@@ -89,11 +89,13 @@ impl Pool {
         if !self.exceeds(&self.capacity.low_watermark()) {
             return Ok(());
         }
-        let Some(((least, _), _)) = self.offers().by_fee.first_key_value() else { return Ok(()) };
+        let Some(((lowest_fee_cap, _), _)) = self.offers().by_fee.first_key_value() else {
+            return Ok(());
+        };
         let sender = self.senders.get(&tx.signer()).filter(|sender| tx.nonce() > sender.nonce);
         let head = sender.and_then(|sender| sender.summary().head);
         let fee_cap = head.map_or_else(|| tx.max_fee_per_gas(), |head| head.fee_cap);
-        if fee_cap > *least { Ok(()) } else { Err(PoolError::PoolFull) }
+        if fee_cap > *lowest_fee_cap { Ok(()) } else { Err(PoolError::PoolFull) }
     }
 
     /// Returns the live transactions behind nonce gaps, oldest first.
@@ -116,7 +118,7 @@ impl Pool {
 
     fn last_of_cheapest(&self) -> Option<AdmissionId> {
         let sender = self.senders.get(self.offers().by_fee.values().next()?)?;
-        sender.slots.back().map(|slot| slot.id)
+        sender.slots.back().map(|entry| entry.id)
     }
 
     /// Retires a transaction. Its record stays, because a proposed block may contain it.
@@ -124,11 +126,11 @@ impl Pool {
         &mut self,
         id: AdmissionId,
         index: u64,
-        departure: Departure,
+        reason: Departure,
         changes: &mut Vec<PoolChange>,
     ) {
         let tx = self.by_id(id).expect("it was found in the pool").clone();
         self.remove_live(&tx);
-        changes.push(self.retire_record(id, index, departure));
+        changes.push(self.retire_record(id, index, reason));
     }
 }

@@ -7,7 +7,8 @@ use blockraft_primitives::{
     Transaction, without_sidecar,
 };
 
-/// The fewest changed accounts for which the offers may be discarded instead of updated.
+/// Minimum number of changed accounts for which the selection index may be discarded instead of
+/// updated.
 const BULK_ACCOUNT_COUNT_MIN: usize = 64;
 
 /// The result of applying a `Block` entry.
@@ -19,24 +20,24 @@ pub struct IncludeResult {
     pub changes: Vec<PoolChange>,
 }
 
-/// A block that does not fit the pool: its proposer has broken the protocol, or this node's pool is
-/// not the cluster's.
+/// An inconsistency between a block and the pool: either its proposer has broken the protocol, or
+/// this node's pool has diverged from the cluster's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum IncludeError {
     /// The block includes a transaction that the pool does not hold.
     #[error("block {number} includes transaction {id}, which the pool does not hold")]
     Unknown {
-        /// Height.
+        /// The block number.
         number: u64,
-        /// The transaction.
+        /// The transaction's admission id.
         id: AdmissionId,
     },
     /// The block's diff does not advance the nonce of an included transaction.
     #[error("block {number} includes transaction {id} but does not advance its sender's nonce")]
     NonceUnused {
-        /// Height.
+        /// The block number.
         number: u64,
-        /// The transaction.
+        /// The transaction's admission id.
         id: AdmissionId,
     },
 }
@@ -63,9 +64,9 @@ impl Pool {
         }));
         let number = entry.header.number;
         entry.transactions.iter().try_for_each(|&id| {
-            let held = self.records.get(&id).ok_or(IncludeError::Unknown { number, id })?;
-            match nonces.get(&held.sender) {
-                Some(next) if *next > held.nonce => Ok(()),
+            let pooled = self.records.get(&id).ok_or(IncludeError::Unknown { number, id })?;
+            match nonces.get(&pooled.sender) {
+                Some(next) if *next > pooled.nonce => Ok(()),
                 _ => Err(IncludeError::NonceUnused { number, id }),
             }
         })
@@ -112,28 +113,30 @@ impl Pool {
     pub(super) fn update_senders(
         &mut self,
         index: u64,
-        StateDiff { accounts, .. }: &StateDiff,
+        diff: &StateDiff,
         workers: Option<&dyn PoolWorkers>,
         changes: &mut Vec<PoolChange>,
     ) {
-        // Rebuilding the offers is cheaper than updating a large part of them, and a follower never
-        // has to.
+        let accounts = &diff.accounts;
+        // Rebuilding the selection index is cheaper than updating a large part of it, and a
+        // follower never has to.
         if accounts.len() >= BULK_ACCOUNT_COUNT_MIN.max(self.senders.len() / 2) {
             self.offers.take();
         }
         let mut edits = workers.map(|workers| {
             let addresses = accounts.iter().map(|diff| diff.address);
-            let edit =
-                |partition: &mut Partition, at: usize| update_queue(partition, &accounts[at]);
+            let edit = |partition: &mut Partition, position: usize| {
+                update_queue(partition, &accounts[position])
+            };
             self.senders.edit_in_parallel(workers, addresses, edit)
         });
-        for (at, diff) in accounts.iter().enumerate() {
+        for (position, diff) in accounts.iter().enumerate() {
             let edit = match &mut edits {
-                Some(edits) => edits[at].take(),
+                Some(edits) => edits[position].take(),
                 None => update_queue(self.senders.partition_mut(&diff.address), diff),
             };
             if let Some((edit, nonce)) = edit {
-                self.update_records(index, (diff.address, nonce), &edit, changes);
+                self.update_records(index, diff.address, nonce, &edit, changes);
             }
         }
     }
@@ -142,13 +145,13 @@ impl Pool {
     pub(super) fn drop_one(
         &mut self,
         id: AdmissionId,
-        departure: Departure,
+        reason: Departure,
         changes: &mut Vec<PoolChange>,
     ) {
         let Some(record) = self.remove_record(id) else { return };
         changes.push(PoolChange::Remove(id));
         if record.replaced_at.is_none() {
-            self.departures.record(*record.transaction.tx_hash(), departure);
+            self.departures.record(*record.transaction.tx_hash(), reason);
             self.remove_live(&record.transaction);
         }
     }
@@ -160,17 +163,18 @@ impl Pool {
     fn update_records(
         &mut self,
         index: u64,
-        (address, nonce): (Address, u64),
+        address: Address,
+        nonce: u64,
         edit: &SenderEdit,
         changes: &mut Vec<PoolChange>,
     ) {
         self.reindex(address, edit);
-        for slot in &edit.removed {
-            if slot.nonce >= nonce {
-                changes.push(self.retire_record(slot.id, index, Departure::Unaffordable));
-            } else if self.remove_record(slot.id).is_some() {
-                self.departures.record(slot.hash, Departure::NonceUsed);
-                changes.push(PoolChange::Remove(slot.id));
+        for entry in &edit.removed {
+            if entry.nonce >= nonce {
+                changes.push(self.retire_record(entry.id, index, Departure::Unaffordable));
+            } else if self.remove_record(entry.id).is_some() {
+                self.departures.record(entry.hash, Departure::NonceUsed);
+                changes.push(PoolChange::Remove(entry.id));
             }
         }
     }
@@ -178,8 +182,8 @@ impl Pool {
     /// Removes the transactions that were retired up to `pool_index`. No later block can contain
     /// them.
     pub(super) fn forget_retired(&mut self, pool_index: u64, changes: &mut Vec<PoolChange>) {
-        while let Some(&(at, id)) = self.retired.first()
-            && at <= pool_index
+        while let Some(&(retired_at, id)) = self.retired.first()
+            && retired_at <= pool_index
         {
             self.remove_record(id);
             changes.push(PoolChange::Remove(id));
@@ -187,8 +191,8 @@ impl Pool {
     }
 }
 
-/// Removes the stale and the unaffordable slots of a changed account. Returns the edit and the
-/// account's nonce.
+/// Removes the stale and the unaffordable transactions of a changed account. Returns the edit and
+/// the account's nonce.
 fn update_queue(partition: &mut Partition, diff: &AccountDiff) -> Option<(SenderEdit, u64)> {
     let account = match diff.change {
         AccountChange::Unchanged => return None,

@@ -7,11 +7,12 @@ use super::{Departure, Pool};
 use blockraft_primitives::{AdmissionId, PoolChange, Tick, limits::POOL_GAPPED_LIFETIME_MS};
 use std::collections::VecDeque;
 
-/// Time between two samples, milliseconds: a transaction may outlive its lifetime by twice this.
+/// Interval between samples of the pool's next id, in milliseconds. A transaction may outlive its
+/// lifetime by twice this.
 const SAMPLE_INTERVAL_MS: u64 = 60_000;
 
-/// Samples of a pool's next id over time. Every member keeps them, so that a change of the leader
-/// prolongs no lifetime; a restart does.
+/// Samples of a pool's next admission id over time, from which the age of transactions follows.
+/// Every member keeps them, so that a leader change does not extend any lifetime; a restart does.
 #[derive(Clone, Debug, Default)]
 pub struct AdmissionTimes {
     /// The samples, oldest first.

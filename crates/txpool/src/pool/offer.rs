@@ -18,14 +18,14 @@ use std::{
     collections::{BTreeMap, vec_deque},
 };
 
-/// Gas assumed for a candidate, unless its limit is lower: that of a transfer. The actual usage is
-/// known only after execution.
+/// Gas assumed for a candidate, unless its limit is lower: that of a value transfer. The actual
+/// usage is known only after execution.
 const CANDIDATE_GAS: u64 = 21_000;
 
-/// Senders that [`Pool::has_executable`] examines before it builds the offers.
+/// Number of senders that [`Pool::has_executable`] examines before it builds the selection index.
 const SAMPLE_SENDER_COUNT: usize = 8;
 
-/// Each sender's first executable transaction, by age and by fee.
+/// An index of each sender's first executable transaction, by age and by fee.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Offers {
     /// Sender and fee cap, by position in the selection order.
@@ -48,12 +48,12 @@ impl Offers {
         if before.head == after.head {
             return;
         }
-        if let Some(SenderHead { id, place, fee_cap }) = before.head {
-            self.by_age.remove(&place);
+        if let Some(SenderHead { id, place: selection_position, fee_cap }) = before.head {
+            self.by_age.remove(&selection_position);
             self.by_fee.remove(&(fee_cap, id));
         }
-        if let Some(SenderHead { id, place, fee_cap }) = after.head {
-            self.by_age.insert(place, (sender, fee_cap));
+        if let Some(SenderHead { id, place: selection_position, fee_cap }) = after.head {
+            self.by_age.insert(selection_position, (sender, fee_cap));
             self.by_fee.insert((fee_cap, id), sender);
         }
     }
@@ -71,12 +71,13 @@ pub enum Priority {
     /// Earliest executable first: anvil's `--order fifo`. A replacement counts from its own
     /// admission, and a transaction behind a gap from the one that closed it.
     Readiness,
-    /// Highest fee cap first, then by `Readiness`: anvil's default. It costs as much as `Tip`.
+    /// Highest fee cap first, then by [`Self::Readiness`]: anvil's default. Selection costs as much
+    /// as with `Tip`.
     FeeCap,
 }
 
 impl Priority {
-    /// Returns the order of a chain with these rules and these controls of a development chain.
+    /// Returns the selection order that a chain's rules and its development settings prescribe.
     pub fn of(spec: &ChainSpec, controls: &Controls) -> Self {
         match (spec.rules().tx_order, controls.orders_by_tip) {
             (TxOrder::AgeOrTip, false) => Self::Age,
@@ -92,17 +93,17 @@ impl Priority {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PendingNonces {
     next_nonces: AddressMap<u64>,
-    /// Senders of dropped transactions.
+    /// Senders whose transactions a pending block drops. Selection skips them.
     held: AddressSet,
 }
 
 impl PendingNonces {
-    /// Creates one with nothing pending.
+    /// Creates an empty set, with no pending blocks.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Adds a block that was cut.
+    /// Records the transactions of a block that was cut and is not applied yet.
     pub fn add<'a>(&mut self, transactions: impl IntoIterator<Item = &'a Transaction>) {
         for tx in transactions {
             let next = self.next_nonces.entry(tx.signer()).or_default();
@@ -116,7 +117,7 @@ impl PendingNonces {
         self.held.extend(transactions.into_iter().map(|tx| tx.signer()));
     }
 
-    /// The sender's nonce after its transactions in these blocks.
+    /// Returns the sender's nonce after its transactions in the pending blocks, if it has any.
     pub fn next_nonce(&self, sender: Address) -> Option<u64> {
         self.next_nonces.get(&sender).copied()
     }
@@ -144,8 +145,8 @@ impl Pool {
         waiting.any(|(_, sender)| in_flight.next_nonce(*sender).is_none())
     }
 
-    /// The transactions that the `rules` of a new fork forbid, executable or not. The fork's first
-    /// block drops them.
+    /// Returns the transactions that the `rules` of a new hardfork forbid, executable or not. The
+    /// hardfork's first block drops them.
     pub fn outdated(
         &self,
         in_flight: &PendingNonces,
@@ -158,7 +159,8 @@ impl Pool {
             .collect()
     }
 
-    /// The candidates of the next block when no block is pending; see [`Self::candidates_after`].
+    /// Returns the candidate transactions for the next block when no block is pending; see
+    /// [`Self::candidates_after`].
     pub fn candidates(
         &self,
         base_fee: u128,
@@ -176,8 +178,9 @@ impl Pool {
 
     /// Returns executable transactions in the order of their `priority`, each sender's in nonce
     /// order without a gap: up to `count_max`, and as many as a block of `gas_max` holds if each
-    /// uses as little as a transfer. Gas limits say little about gas used, so execution decides
-    /// where the block is full. A sender whose next transaction does not pay `base_fee` is skipped.
+    /// uses as little as a value transfer. Gas limits say little about gas used, so execution
+    /// decides where the block is full. A sender whose next transaction does not pay `base_fee` is
+    /// skipped.
     ///
     /// By age, the cost grows with the transactions returned and the senders skipped, not with the
     /// size of the pool.
@@ -190,27 +193,30 @@ impl Pool {
         gas_max: u64,
     ) -> Vec<(AdmissionId, Transaction)> {
         let mut heads = self.offers().by_age.iter().peekable();
-        let mut runs = BTreeMap::<Rank, Run<'_>>::new();
-        let rank = |run: &Run<'_>| -> Rank {
-            let Slot { id, place, transaction: tx, .. } = run.slot;
-            let ready = run.opened.max(*id);
+        let mut cursors = BTreeMap::<Rank, Run<'_>>::new();
+        let rank = |cursor: &Run<'_>| -> Rank {
+            let Slot { id, place: selection_position, transaction: tx, .. } = cursor.slot;
+            let ready_at = cursor.opened.max(*id);
             match priority {
-                Priority::Age => (0, Reverse(*place)),
-                Priority::Tip => {
-                    (tx.effective_tip_per_gas(base_fee as u64).unwrap_or(0), Reverse(*place))
-                }
-                Priority::Readiness => (0, Reverse(ready)),
-                Priority::FeeCap => (tx.max_fee_per_gas(), Reverse(ready)),
+                Priority::Age => (0, Reverse(*selection_position)),
+                Priority::Tip => (
+                    tx.effective_tip_per_gas(base_fee as u64).unwrap_or(0),
+                    Reverse(*selection_position),
+                ),
+                Priority::Readiness => (0, Reverse(ready_at)),
+                Priority::FeeCap => (tx.max_fee_per_gas(), Reverse(ready_at)),
             }
         };
         let mut chosen = Vec::new();
         let mut gas_left = gas_max;
         while chosen.len() < count_max {
-            // In age order, add a sender to `runs` only once its first transaction is older than
-            // the best run's.
-            while let Some(&(place, (sender, fee_cap))) = heads.peek()
+            // In age order, add a sender to `cursors` only once its first transaction is older than
+            // the best cursor's.
+            while let Some(&(selection_position, (sender, fee_cap))) = heads.peek()
                 && (priority != Priority::Age
-                    || runs.last_key_value().is_none_or(|(_, run)| *place < run.slot.place))
+                    || cursors
+                        .last_key_value()
+                        .is_none_or(|(_, cursor)| *selection_position < cursor.slot.place))
             {
                 heads.next();
                 if in_flight.held.contains(sender) {
@@ -218,19 +224,19 @@ impl Pool {
                 }
                 let nonce = in_flight.next_nonce(*sender);
                 if nonce.is_some() || *fee_cap >= base_fee {
-                    let run = self.senders.get(sender).and_then(|s| Run::new(s, nonce));
-                    runs.extend(run.map(|run| (rank(&run), run)));
+                    let cursor = self.senders.get(sender).and_then(|s| Run::new(s, nonce));
+                    cursors.extend(cursor.map(|cursor| (rank(&cursor), cursor)));
                 }
             }
-            let Some((_, run)) = runs.pop_last() else { break };
-            let tx = &run.slot.transaction;
-            if run.slot.fee_cap < base_fee {
+            let Some((_, cursor)) = cursors.pop_last() else { break };
+            let tx = &cursor.slot.transaction;
+            if cursor.slot.fee_cap < base_fee {
                 continue;
             }
             let Some(left) = gas_left.checked_sub(tx.gas_limit().min(CANDIDATE_GAS)) else { break };
             gas_left = left;
-            chosen.push((run.slot.id, tx.clone()));
-            runs.extend(run.advance().map(|run| (rank(&run), run)));
+            chosen.push((cursor.slot.id, tx.clone()));
+            cursors.extend(cursor.advance().map(|cursor| (rank(&cursor), cursor)));
         }
         chosen
     }
@@ -240,11 +246,11 @@ impl Pool {
 /// first. No two senders have the same position.
 type Rank = (u128, Reverse<AdmissionId>);
 
-/// A sender's executable transactions from one nonce on.
+/// A cursor over a sender's executable transactions, in nonce order.
 struct Run<'a> {
     slot: &'a Slot,
-    /// The latest position among the run's transactions before `slot`. Until that admission, `slot`
-    /// was behind a gap.
+    /// The latest selection position among the transactions that the cursor has passed. Until that
+    /// admission, the current transaction was behind a gap.
     opened: AdmissionId,
     later: vec_deque::Iter<'a, Slot>,
 }
@@ -261,10 +267,14 @@ impl<'a> Run<'a> {
 
     fn from_range(
         nonce: u64,
-        opened: AdmissionId,
-        mut later: vec_deque::Iter<'a, Slot>,
+        unblocked_at: AdmissionId,
+        mut remaining: vec_deque::Iter<'a, Slot>,
     ) -> Option<Self> {
-        let slot = later.find(|slot| slot.nonce >= nonce)?;
-        (slot.nonce == nonce).then_some(Self { slot, opened, later })
+        let current = remaining.find(|entry| entry.nonce >= nonce)?;
+        (current.nonce == nonce).then_some(Self {
+            slot: current,
+            opened: unblocked_at,
+            later: remaining,
+        })
     }
 }

@@ -32,15 +32,16 @@ impl Pool {
         &mut self,
         index: u64,
         transactions: &[Transaction],
-        (accounts, rules): (&AddressMap<Account>, &AdmissionRules),
+        accounts: &AddressMap<Account>,
+        rules: &AdmissionRules,
         workers: &dyn PoolWorkers,
         result: &mut AdmitResult,
     ) {
         let first_id = self.next_id.0;
         let signers = transactions.iter().map(|tx| tx.signer());
-        let insertions = self.senders.edit_in_parallel(workers, signers, |partition, at| {
-            let id = AdmissionId(first_id + at as u64);
-            let transaction = transactions[at].clone();
+        let insertions = self.senders.edit_in_parallel(workers, signers, |partition, position| {
+            let id = AdmissionId(first_id + position as u64);
+            let transaction = transactions[position].clone();
             let account = accounts[&transaction.signer()];
             let record =
                 PoolRecord { id, admitted_at: index, replaced_at: None, transaction, place: None };
@@ -63,7 +64,7 @@ impl Pool {
         }
     }
 
-    /// Makes the checks that depend on other senders.
+    /// Returns whether an insertion passes the checks that depend on other senders.
     fn can_commit(&self, Insertion { record, bytes, .. }: &Insertion) -> bool {
         self.check_unknown(&record.transaction).is_ok() && self.check_capacity(*bytes).is_ok()
     }
@@ -98,11 +99,11 @@ fn insert(
     if pooled.is_some_and(|sender| !sender.is_isolated(nonce)) {
         return None;
     }
-    let slot = Slot::new(&record);
-    let authorizations = slot.authorizations().collect();
+    let entry = Slot::new(&record);
+    let authorizations = entry.authorizations().collect();
     let sender = partition.entry(tx.signer()).or_insert_with(|| Sender::new(account.nonce));
     let before = sender.summary();
-    sender.insert(slot);
+    sender.insert(entry);
     let bytes = tx.encode_2718_len();
     let after = sender.summary();
     Some(Insertion { record, bytes, authorizations, before, after })

@@ -3,13 +3,13 @@
 use super::sender::Sender;
 use alloy_primitives::{Address, map::AddressMap};
 
-/// The number of partitions. It affects no result.
+/// The number of partitions of the senders' queues. It affects no result.
 const PARTITION_COUNT: usize = 16;
 
-/// The queues of one partition.
+/// The transaction queues of the senders in one partition, by address.
 pub(super) type Partition = AddressMap<Sender>;
 
-/// A task that shares no mutable data with other tasks.
+/// A part of a parallel pool update. It shares no mutable data with other tasks.
 pub type PoolTask<'a> = Box<dyn FnOnce() + Send + 'a>;
 
 /// The threads that apply a large entry to the pool. The result is the same as without them.
@@ -50,14 +50,16 @@ impl Senders {
     ) -> Vec<Option<T>> {
         let mut results: Vec<Option<T>> = (0..addresses.len()).map(|_| None).collect();
         let mut shares: [Vec<_>; PARTITION_COUNT] = Default::default();
-        for (at, (address, result)) in addresses.zip(&mut results).enumerate() {
-            shares[index_of(&address)].push((at, result));
+        for (position, (address, result)) in addresses.zip(&mut results).enumerate() {
+            shares[index_of(&address)].push((position, result));
         }
         let edit = &edit;
         let mut tasks = Vec::<PoolTask<'_>>::new();
         for (partition, share) in self.0.iter_mut().zip(shares).filter(|(_, it)| !it.is_empty()) {
             tasks.push(Box::new(move || {
-                share.into_iter().for_each(|(at, result)| *result = edit(partition, at));
+                share
+                    .into_iter()
+                    .for_each(|(position, result)| *result = edit(partition, position));
             }));
         }
         workers.run(tasks);

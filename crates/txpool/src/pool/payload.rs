@@ -30,12 +30,14 @@ impl Pool {
     ) -> Vec<PoolChange> {
         let mut changes = Vec::new();
         self.forget_retired(index, &mut changes);
-        let kept = self.records().cloned().collect();
-        let mut departures = std::mem::take(&mut self.departures);
-        // This departure is visible only for transactions that are not readmitted.
-        transactions.iter().for_each(|tx| departures.record(*tx.tx_hash(), Departure::Removed));
-        let restored = Self::restore(kept, self.next_id(), &mut account_of);
-        *self = Self { departures, capacity: self.capacity, ..restored };
+        let retained = self.records().cloned().collect();
+        let mut removal_history = std::mem::take(&mut self.departures);
+        // This removal reason is visible only for transactions that are not readmitted.
+        transactions
+            .iter()
+            .for_each(|tx| removal_history.record(*tx.tx_hash(), Departure::Removed));
+        let restored = Self::restore(retained, self.next_id(), &mut account_of);
+        *self = Self { departures: removal_history, capacity: self.capacity, ..restored };
         let transactions = transactions.into_iter().filter(|tx| !tx.is_eip4844()).collect();
         let admitted = self.admit(index, &AdmitBatch { transactions }, account_of, rules);
         changes.extend(admitted.changes);
@@ -63,7 +65,7 @@ mod tests {
         }
     }
 
-    /// The state says that the sender's next nonce is this.
+    /// Returns a state diff that sets the sender's nonce.
     fn nonce_is(nonce: u64) -> StateDiff {
         let change = AccountChange::Set(account(nonce, RICH));
         let storage = Vec::new();
@@ -80,17 +82,17 @@ mod tests {
         let admitted = pool.admit(1, &batch, |_| account(0, RICH), &rules());
         store(&mut stored, admitted.changes);
 
-        // A block with nonces 0 and 1 comes; whether they were in the pool does not matter.
+        // A block with nonces 0 and 1 is applied; whether they were in the pool does not matter.
         store(&mut stored, pool.apply_diff(2, &nonce_is(2)));
         assert_eq!(pool.status(), (1, 0));
         assert!(pool.by_hash(txs[1].tx_hash()).is_none());
 
-        // It goes again: its transactions are back, before the one that waited behind them.
-        let gone = txs[..2].to_vec();
-        store(&mut stored, pool.unwind(3, gone, |_| account(0, RICH), &rules()));
+        // The block is unwound: its transactions return, ahead of the one that waited behind them.
+        let unwound = txs[..2].to_vec();
+        store(&mut stored, pool.unwind(3, unwound, |_| account(0, RICH), &rules()));
         assert_eq!(pool.status(), (3, 0));
         assert_eq!(pool.content_from(sender(1)).executable, txs[..3].to_vec());
-        // A node that starts again has the same pool.
+        // A restarted node has the same pool.
         let records: Vec<PoolRecord> = stored.into_values().collect();
         let restored = Pool::restore(records, pool.next_id(), |_| account(0, RICH));
         assert_eq!(restored, pool);

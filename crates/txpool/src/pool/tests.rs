@@ -22,7 +22,7 @@ fn id(id: u64) -> AdmissionId {
     AdmissionId(id)
 }
 
-/// A pool under test, with the state below it and the log index of the last entry.
+/// A pool under test, with the account state and the log index of the last entry.
 #[derive(Clone, Debug, Default)]
 struct Fixture {
     pool: Pool,
@@ -55,8 +55,8 @@ impl Fixture {
         self.admit(std::slice::from_ref(tx)).remove(0)
     }
 
-    /// A block of these transactions; each sender's nonce rises, and `balances` are what they then
-    /// have.
+    /// Returns a block entry with these transactions. It advances each sender's nonce and sets the
+    /// given `balances`.
     fn entry(&self, ids: &[u64], dropped: &[u64], balances: &[(u64, u64)]) -> BlockEntry {
         let mut accounts = BTreeMap::new();
         for (s, balance) in balances {
@@ -197,16 +197,16 @@ fn queued_transactions_do_not_prevent_filling_a_nonce_gap() {
 fn queued_transactions_become_pending_when_the_nonce_gap_is_filled() {
     let mut fixture = Fixture::new(&[(0, RICH)]);
     let [first, second, third, fifth] = [0, 1, 2, 4].map(|nonce| transfer(0, nonce, 10));
-    let dearer = transfer(0, 1, 20);
+    let replacement = transfer(0, 1, 20);
     let rows = [
         (vec![third.clone(), second.clone(), fifth], vec![]),
         (vec![first.clone()], vec![first, second, third]),
-        (vec![dearer.clone()], vec![dearer]),
+        (vec![replacement.clone()], vec![replacement]),
     ];
-    for (sent, readied) in rows {
+    for (sent, promoted) in rows {
         let admitted = fixture.apply(&sent);
         assert!(admitted.verdicts.iter().all(Result::is_ok), "{:?}", admitted.verdicts);
-        assert_eq!(admitted.readied, readied);
+        assert_eq!(admitted.readied, promoted);
     }
 }
 
@@ -234,7 +234,7 @@ fn prevalidated_transaction_batch_returns_results_in_submission_order() {
     );
 }
 
-/// A blob transaction with these fee caps, of gas and of blob gas.
+/// Returns a blob transaction with the given fee caps for gas and for blob gas.
 fn blob(from: u64, nonce: u64, fee: u128, blob_fee: u128) -> Transaction {
     let tx = TxEip4844 {
         chain_id: CHAIN_ID,
@@ -534,16 +534,16 @@ fn block_inconsistent_with_the_pool_leaves_it_unchanged() {
 #[test]
 fn pool_count_limits_are_enforced() {
     let mut fixture = Fixture::new(&[(0, u64::MAX)]);
-    let most = limits::POOL_TX_PER_SENDER_MAX as u64;
-    let batch: Vec<_> = (0..most).map(|n| transfer(0, n, 10)).collect();
+    let count_max = limits::POOL_TX_PER_SENDER_MAX as u64;
+    let batch: Vec<_> = (0..count_max).map(|n| transfer(0, n, 10)).collect();
     assert!(fixture.admit(&batch).iter().all(Result::is_ok));
     assert_eq!(
-        fixture.admit_one(&transfer(0, most, 10)),
-        Err(PoolError::AccountLimit { pooled: most })
+        fixture.admit_one(&transfer(0, count_max, 10)),
+        Err(PoolError::AccountLimit { pooled: count_max })
     );
-    assert_eq!(fixture.admit_one(&transfer(0, 5, 20)), Ok(id(most)));
+    assert_eq!(fixture.admit_one(&transfer(0, 5, 20)), Ok(id(count_max)));
 
-    let left = limits::POOL_TX_COUNT_MAX as u64 - most - 1;
+    let left = limits::POOL_TX_COUNT_MAX as u64 - count_max - 1;
     fixture.accounts.extend((1..=left + 1).map(|s| (sender(s), account(0, RICH))));
     let batch: Vec<_> = (1..=left).map(|s| transfer(s, 0, 10)).collect();
     assert!(fixture.admit(&batch).iter().all(Result::is_ok));

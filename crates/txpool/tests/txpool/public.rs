@@ -23,7 +23,8 @@ fn tests_in(folder: &str) -> Option<Map<String, Value>> {
     Some(named.collect())
 }
 
-/// Paths and texts of those files of a pack whose path contains `folder` and ends so.
+/// Returns the path and text of each file in a pack whose path contains `folder` and ends with
+/// `ending`.
 fn files_in(pack: &str, folder: &str, ending: &str) -> Option<Vec<(String, String)>> {
     let folder = folder.to_owned();
     let ending = ending.to_owned();

@@ -1,4 +1,4 @@
-//! HTTP and HTTPS, with gzip, redirects and the proxies of the environment.
+//! The HTTP and HTTPS transport, with gzip, redirects and the proxies of the environment.
 
 use super::{REDIRECT_COUNT_MAX, TransportError, tls_config};
 use blockraft_primitives::limits::UPSTREAM_RESPONSE_BYTES_MAX;
@@ -26,7 +26,7 @@ pub(crate) struct Reply {
 }
 
 impl Http {
-    /// Creates a client. `url` must have no login.
+    /// Creates a client. `url` must have no username or password.
     pub(crate) fn new(
         url: Url,
         headers: HeaderMap,

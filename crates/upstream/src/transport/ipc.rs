@@ -1,4 +1,4 @@
-//! Unix sockets. Each request has a connection of its own.
+//! The IPC transport over Unix sockets. Each request has a connection of its own.
 
 use super::TransportError;
 use blockraft_primitives::limits::UPSTREAM_RESPONSE_BYTES_MAX;

@@ -7,7 +7,7 @@ use alloy_primitives::{Bloom, Log};
 use alloy_rlp::{Encodable, Header};
 use blockraft_primitives::Receipt;
 
-/// A receipt with the lengths of its parts.
+/// A receipt prepared for RLP encoding, with its precomputed payload lengths.
 pub(super) struct EncodedReceipt<'a> {
     receipt: &'a Receipt,
     /// The transaction type. Zero means a legacy transaction, whose type is not written.
@@ -85,7 +85,7 @@ const LIST: u8 = alloy_rlp::EMPTY_LIST_CODE;
 /// Payloads up to this length have a header of one byte.
 const SHORT_LEN_MAX: usize = 55;
 
-/// The length of a payload and of its header.
+/// Returns the length of an RLP payload including its header.
 fn with_header(len: usize) -> usize {
     Header { list: true, payload_length: len }.length_with_payload()
 }

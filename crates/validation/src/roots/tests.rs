@@ -1,4 +1,4 @@
-//! Roots and blooms, against those of alloy.
+//! Tests roots and blooms against alloy's.
 
 use super::*;
 use alloy_consensus::{

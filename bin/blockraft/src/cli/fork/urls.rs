@@ -1,11 +1,11 @@
-//! The values of `--fork-url`: `URL@BLOCK`, and names of foundry.toml.
+//! Parses the values of `--fork-url`: `URL@BLOCK`, and RPC aliases from foundry.toml.
 
 use crate::system::text_file;
 use anyhow::{Context, ensure};
 use blockraft_upstream::EndpointUrl;
 use std::env;
 
-/// Returns the URLs, and the block that the first one names.
+/// Returns the endpoint URLs, and the number in the first one's `@BLOCK` suffix.
 pub(super) fn parse(values: &[String]) -> anyhow::Result<(Vec<EndpointUrl>, Option<u64>)> {
     let mut urls = Vec::new();
     let mut block = None;
@@ -22,7 +22,8 @@ pub(super) fn parse(values: &[String]) -> anyhow::Result<(Vec<EndpointUrl>, Opti
     Ok((urls, block))
 }
 
-/// An `@` that no number follows belongs to a login.
+/// Splits the `@BLOCK` suffix off a URL. An `@` that is not followed by a block belongs to the
+/// URL's credentials.
 fn split_block(value: &str) -> (&str, Option<u64>) {
     match value.rsplit_once('@') {
         Some((url, "latest")) => (url, None),
@@ -31,16 +32,18 @@ fn split_block(value: &str) -> (&str, Option<u64>) {
     }
 }
 
-/// Returns the URL of a name in the nearest foundry.toml.
+/// Returns the URL of an RPC alias in the nearest foundry.toml.
 fn look_up(name: &str) -> anyhow::Result<String> {
-    let here = env::current_dir()?;
-    let file =
-        here.ancestors().map(|folder| folder.join("foundry.toml")).find(|file| file.exists());
+    let current_dir = env::current_dir()?;
+    let file = current_dir
+        .ancestors()
+        .map(|folder| folder.join("foundry.toml"))
+        .find(|file| file.exists());
     let file = file.context(
         "--fork-url (FORK_URL with Docker Compose) is not a URL, and no foundry.toml was found in this directory or its \
          parents: specify a URL, or run the command in the Foundry project that defines the alias",
     )?;
-    // The parser's message would quote a line, which may hold a key.
+    // The parser's message would quote a line, which may contain an API key.
     let config = text_file::read(&file)?
         .parse::<toml::Table>()
         .ok()
@@ -62,19 +65,19 @@ fn look_up(name: &str) -> anyhow::Result<String> {
     fill_in(url, |variable| env::var(variable).ok())
 }
 
-/// Replaces each `${NAME}`.
+/// Replaces each `${NAME}` by the value of that variable.
 fn fill_in(mut text: &str, value_of: impl Fn(&str) -> Option<String>) -> anyhow::Result<String> {
-    let mut filled = String::new();
+    let mut expanded = String::new();
     while let Some((before, (name, after))) =
         text.split_once("${").and_then(|(before, rest)| Some((before, rest.split_once('}')?)))
     {
-        filled += before;
-        filled += &value_of(name).with_context(|| {
+        expanded += before;
+        expanded += &value_of(name).with_context(|| {
             format!("environment variable {name}, which foundry.toml uses, is not set")
         })?;
         text = after;
     }
-    Ok(filled + text)
+    Ok(expanded + text)
 }
 
 #[cfg(test)]

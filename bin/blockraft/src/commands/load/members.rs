@@ -16,29 +16,30 @@ use tokio::time::Instant;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a member that has failed is avoided.
 const AVOID_TIME: Duration = Duration::from_secs(10);
-/// How long the first response of any member may take. Later outages are waited out.
+/// Timeout for the first response from any member. After that response, requests are retried
+/// indefinitely.
 const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pause before a request goes to the next member.
+/// Delay before a failed request is retried at the next member.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// Transactions in one batch request.
+/// Maximum number of transactions in one batch request.
 const BATCH_LEN_MAX: usize = 100;
-/// The code of errors after which a request may be repeated, such as `no leader`.
+/// The JSON-RPC error code after which a request may be repeated, such as `no leader`.
 const UNAVAILABLE: i32 = -32002;
 
-/// The RPC ports of a cluster.
+/// A JSON-RPC client that rotates through a cluster's members, and fails over between them.
 pub(crate) struct Members {
-    /// Each client, with the time of its last failure.
+    /// The HTTP client of each member, with the time of its last failure.
     clients: Vec<(HttpClient, Option<Instant>)>,
     current: usize,
-    /// When the generator gives up; `None` once a member has responded.
+    /// The deadline for the first response; `None` once a member has responded.
     deadline: Option<Instant>,
 }
 
 impl Members {
-    /// Creates clients for at least one address.
-    pub(crate) fn new(urls: &[String], authority: Option<&Path>) -> anyhow::Result<Self> {
+    /// Creates a client for each URL. `urls` must not be empty.
+    pub(crate) fn new(urls: &[String], ca_file: Option<&Path>) -> anyhow::Result<Self> {
         let client =
-            |url: &String| Ok((Endpoint::new(url, authority)?.client(REQUEST_TIMEOUT)?, None));
+            |url: &String| Ok((Endpoint::new(url, ca_file)?.client(REQUEST_TIMEOUT)?, None));
         let clients = urls.iter().map(client).collect::<anyhow::Result<_>>()?;
         Ok(Self { clients, current: 0, deadline: Some(Instant::now() + FIRST_RESPONSE_TIMEOUT) })
     }
@@ -47,12 +48,14 @@ impl Members {
     pub(super) fn rotate(&mut self) {
         let count = self.clients.len();
         let mut next = (1..=count).map(|step| (self.current + step) % count);
-        let healthy =
-            next.find(|at| self.clients[*at].1.is_none_or(|failed| failed.elapsed() > AVOID_TIME));
+        let healthy = next.find(|index| {
+            self.clients[*index].1.is_none_or(|failed_at| failed_at.elapsed() > AVOID_TIME)
+        });
         self.current = healthy.unwrap_or((self.current + 1) % count);
     }
 
-    /// Calls a method. Fails if a member refuses the call.
+    /// Calls a JSON-RPC method, and retries at other members while one is unavailable. Fails if a
+    /// member refuses the call.
     pub(super) async fn call<T: DeserializeOwned>(
         &mut self,
         method: &str,
@@ -90,8 +93,8 @@ impl Members {
         Ok(())
     }
 
-    /// Returns the result of a request, or `None` if it is to be repeated at the member that is
-    /// current afterwards.
+    /// Returns the result of a request, or rotates to another member and returns `None` if the
+    /// request must be retried.
     async fn accept<T>(
         &mut self,
         method: &str,

@@ -1,5 +1,5 @@
-//! One set of random accounts with their contracts, from its funding until the chain no longer
-//! accepts its transactions.
+//! A session of the load generator: one set of random accounts and their contracts, used from its
+//! funding until the chain no longer accepts its transactions.
 
 use super::{Members, faucet};
 use crate::{
@@ -21,26 +21,26 @@ const USER_COUNT: usize = 96;
 const POOL_COUNT: u64 = 8;
 /// A session takes 1 / `FUNDING_DIVISOR` of its funder's balance.
 const FUNDING_DIVISOR: u64 = 50;
-/// A poorer account is not used as funder: the set-up reserves some ether for its fees.
+/// Minimum balance of a funding account. The setup transactions reserve some ether for their fees.
 const FUNDER_WEI_MIN: u128 = 500 * ETHER;
-/// The least gas limit. From Amsterdam on, a transfer that creates an account needs more than
-/// 21,000.
+/// Minimum gas limit of a transaction. From Amsterdam on, a value transfer that creates an account
+/// needs more than 21,000.
 const GAS_LIMIT_MIN: u64 = 250_000;
-/// Time between two checks whether the set-up is in a block.
+/// Interval between checks whether the setup transactions have been included in a block.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The accounts of one run of the mix.
+/// The funded accounts and deployed contracts with which the load generator sends transactions.
 pub(super) struct Session {
     keys: Vec<SigningKey>,
     workload: Workload,
     terms: ChainTerms,
     /// The serial number of the next transaction.
     serial: u64,
-    /// The user that sent the last transaction.
+    /// The index of the user that sent the last transaction.
     last_user: usize,
 }
 
-/// The fields that all transactions of a session take from the chain.
+/// The chain id, gas limit and fees that apply to all transactions of a session.
 struct ChainTerms {
     chain_id: u64,
     block_gas_limit: u64,
@@ -50,96 +50,94 @@ struct ChainTerms {
 
 impl Session {
     /// Creates accounts, funds them, and deploys the contracts.
-    pub(super) async fn start(members: &mut Members, funder: Option<B256>) -> anyhow::Result<Self> {
+    pub(super) async fn start(client: &mut Members, funder: Option<B256>) -> anyhow::Result<Self> {
         let keys = (0..USER_COUNT).map(|_| accounts::signing_key(B256::random()));
         let keys = keys.collect::<anyhow::Result<Vec<_>>>()?;
-        let terms = ChainTerms::fetch(members).await?;
+        let terms = ChainTerms::fetch(client).await?;
         let users = keys.iter().map(Address::from_private_key).collect();
-        let workload = Workload::new(users, POOL_COUNT, detect_hardfork(members).await)?;
+        let workload = Workload::new(users, POOL_COUNT, detect_hardfork(client).await)?;
         let mut session = Self { keys, workload, terms, serial: 0, last_user: 0 };
 
         // User 0 keeps half of the funds for the deployments, and divides the rest.
-        let each = session.fund(members, funder).await? / U256::from(2 * USER_COUNT);
-        let (mut first, approvals): (Vec<_>, Vec<_>) =
+        let wei_per_user = session.fund(client, funder).await? / U256::from(2 * USER_COUNT);
+        let (mut deployer_txs, approvals): (Vec<_>, Vec<_>) =
             session.workload.set_up()?.into_iter().partition(|(user, _)| *user == 0);
         for user in 1..USER_COUNT {
             let (address, _) = session.workload.user(user);
-            first.push(session.workload.transfer(0, address, each));
+            deployer_txs.push(session.workload.transfer(0, address, wei_per_user));
         }
-        members.send(&session.sign_all(first)?).await?;
-        wait_for_nonce(members, session.workload.user(0)).await?;
-        let (deployer, _) = session.workload.user(0);
+        client.send(&session.sign_all(deployer_txs)?).await?;
+        let (deployer, next_nonce) = session.workload.user(0);
+        wait_for_nonce(client, deployer, next_nonce).await?;
         for contract in [0, 2].map(|nonce| deployer.create(nonce)) {
-            let code: Bytes = members.call("eth_getCode", (contract, "latest")).await?;
+            let code: Bytes = client.call("eth_getCode", (contract, "latest")).await?;
             ensure!(
                 !code.is_empty(),
                 "this chain's gas or code size limit is too low for the load generator's contracts"
             );
         }
-        members.send(&session.sign_all(approvals)?).await?;
+        client.send(&session.sign_all(approvals)?).await?;
         Ok(session)
     }
 
-    /// Sends the next `count` transactions of the mix.
-    pub(super) async fn send(&mut self, members: &mut Members, count: u64) -> anyhow::Result<()> {
+    /// Sends the next `count` transactions of the workload.
+    pub(super) async fn send(&mut self, client: &mut Members, count: u64) -> anyhow::Result<()> {
         let serials = self.serial..self.serial + count;
         let transactions: Vec<_> = serials.map(|serial| self.workload.draw(serial)).collect();
         self.serial += count;
         self.last_user = transactions.last().map_or(self.last_user, |(user, _)| *user);
-        members.send(&self.sign_all(transactions)?).await
+        client.send(&self.sign_all(transactions)?).await
     }
 
     /// Fails if the chain has lost acknowledged transactions, as it does with `evm_revert`.
-    pub(super) async fn check(&self, members: &mut Members) -> anyhow::Result<()> {
-        check_pending(members, self.workload.user(self.last_user)).await
+    pub(super) async fn check(&self, client: &mut Members) -> anyhow::Result<()> {
+        let (address, next_nonce) = self.workload.user(self.last_user);
+        check_pending(client, address, next_nonce).await
     }
 
-    /// Gives user 0 ether and returns the amount. The sources are `funder` alone, or else the first
-    /// that is available of the faucet, `anvil_setBalance` and the last development account.
-    async fn fund(&self, members: &mut Members, funder: Option<B256>) -> anyhow::Result<U256> {
+    /// Funds user 0, which deploys the contracts, and returns the amount. If `funder` is given, it
+    /// is the only source. Otherwise the faucet, `anvil_setBalance` and the last development
+    /// account are tried in that order.
+    async fn fund(&self, client: &mut Members, funder: Option<B256>) -> anyhow::Result<U256> {
         if let Some(wei) =
-            self.transfer_from(members, funder.unwrap_or_else(|| faucet().private_key)).await?
+            self.transfer_from(client, funder.unwrap_or_else(|| faucet().private_key)).await?
         {
             return Ok(wei);
         }
-        let least = FUNDER_WEI_MIN / ETHER;
+        let min_ether = FUNDER_WEI_MIN / ETHER;
         ensure!(
             funder.is_none(),
-            "the account of --private-key has less than {least} ETH, which the load generator needs: fund it, or use \
+            "the account of --private-key has less than {min_ether} ETH, which the load generator needs: fund it, or use \
              another key"
         );
         let user = self.workload.user(0).0;
         let wei = U256::from(1_000_000 * ETHER);
-        if members.call::<IgnoredAny>("anvil_setBalance", (user, wei)).await.is_ok() {
+        if client.call::<IgnoredAny>("anvil_setBalance", (user, wei)).await.is_ok() {
             return Ok(wei);
         }
         let last = accounts::derive(DEV_MNEMONIC, DERIVATION_PATH, 20)?.swap_remove(19);
-        self.transfer_from(members, last.private_key).await?.with_context(|| {
+        self.transfer_from(client, last.private_key).await?.with_context(|| {
             format!(
-                "the load generator has no funded account: use --private-key to specify one with at least {least} ETH"
+                "the load generator has no funded account: use --private-key to specify one with at least {min_ether} ETH"
             )
         })
     }
 
     /// Transfers a part of an account's balance to user 0. Returns the amount, or `None` if the
-    /// account is too poor.
-    async fn transfer_from(
-        &self,
-        members: &mut Members,
-        key: B256,
-    ) -> anyhow::Result<Option<U256>> {
+    /// balance is below the minimum.
+    async fn transfer_from(&self, client: &mut Members, key: B256) -> anyhow::Result<Option<U256>> {
         let key = accounts::signing_key(key)?;
         let from = Address::from_private_key(&key);
-        let balance: U256 = members.call("eth_getBalance", (from, "latest")).await?;
+        let balance: U256 = client.call("eth_getBalance", (from, "latest")).await?;
         if balance < U256::from(FUNDER_WEI_MIN) {
             return Ok(None);
         }
-        let nonce = transaction_count(members, from, "pending").await?;
+        let nonce = transaction_count(client, from, "pending").await?;
         let to = self.workload.user(0).0.into();
         let value = balance / U256::from(FUNDING_DIVISOR);
         let tx = TxEip1559 { nonce, to, value, ..TxEip1559::default() };
-        members.send(&[self.terms.sign(&key, tx)?]).await?;
-        wait_for_nonce(members, (from, nonce + 1)).await?;
+        client.send(&[self.terms.sign(&key, tx)?]).await?;
+        wait_for_nonce(client, from, nonce + 1).await?;
         Ok(Some(value))
     }
 
@@ -149,16 +147,16 @@ impl Session {
 }
 
 impl ChainTerms {
-    async fn fetch(members: &mut Members) -> anyhow::Result<Self> {
+    async fn fetch(client: &mut Members) -> anyhow::Result<Self> {
         #[derive(Deserialize)]
         #[serde(rename_all = "camelCase")]
         struct Block {
             gas_limit: U64,
         }
-        let chain_id: U64 = members.call("eth_chainId", rpc_params![]).await?;
-        let block: Block = members.call("eth_getBlockByNumber", ("latest", false)).await?;
-        let price: U128 = members.call("eth_gasPrice", rpc_params![]).await?;
-        let tip: U128 = members.call("eth_maxPriorityFeePerGas", rpc_params![]).await?;
+        let chain_id: U64 = client.call("eth_chainId", rpc_params![]).await?;
+        let block: Block = client.call("eth_getBlockByNumber", ("latest", false)).await?;
+        let price: U128 = client.call("eth_gasPrice", rpc_params![]).await?;
+        let tip: U128 = client.call("eth_maxPriorityFeePerGas", rpc_params![]).await?;
         Ok(Self {
             chain_id: chain_id.to(),
             block_gas_limit: block.gas_limit.to(),
@@ -167,7 +165,7 @@ impl ChainTerms {
         })
     }
 
-    /// Completes a transaction, signs it with k256, and encodes it.
+    /// Fills in a transaction's chain id, gas limit and fees, signs it with k256, and encodes it.
     fn sign(&self, key: &SigningKey, tx: TxEip1559) -> anyhow::Result<Bytes> {
         let tx = TxEip1559 {
             chain_id: self.chain_id,
@@ -181,42 +179,37 @@ impl ChainTerms {
     }
 }
 
-/// Returns the newest of the hard forks that matter to the workload whose new instruction the chain
-/// runs. A header would not do: that of a forked block has the upstream's rules.
-pub(super) async fn detect_hardfork(members: &mut Members) -> Hardfork {
+/// Detects the newest active hardfork that affects the workload, by calling an opcode that each one
+/// introduced. Headers cannot show this, because a forked block's header follows the upstream's
+/// rules.
+pub(super) async fn detect_hardfork(client: &mut Members) -> Hardfork {
     const STOP: &str = "0x00";
     const PUSH0: &str = "0x5f";
     const SLOTNUM: &str = "0x4b";
-    for (code, fork) in
+    for (code, hardfork) in
         [(SLOTNUM, Hardfork::Amsterdam), (PUSH0, Hardfork::Shanghai), (STOP, Hardfork::Frontier)]
     {
         let call = (json!({ "data": code }), "latest");
-        if members.call::<IgnoredAny>("eth_call", call).await.is_ok() {
-            return fork;
+        if client.call::<IgnoredAny>("eth_call", call).await.is_ok() {
+            return hardfork;
         }
     }
     // The node serves no calls.
     Hardfork::DEFAULT
 }
 
-/// Waits until blocks hold an account's transactions below `nonce`.
-async fn wait_for_nonce(
-    members: &mut Members,
-    (address, nonce): (Address, u64),
-) -> anyhow::Result<()> {
-    while transaction_count(members, address, "latest").await? < nonce {
-        check_pending(members, (address, nonce)).await?;
+/// Waits until all of an account's transactions below `nonce` are included in blocks.
+async fn wait_for_nonce(client: &mut Members, address: Address, nonce: u64) -> anyhow::Result<()> {
+    while transaction_count(client, address, "latest").await? < nonce {
+        check_pending(client, address, nonce).await?;
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
 
-/// Fails unless blocks and pool hold an account's transactions below `nonce`.
-async fn check_pending(
-    members: &mut Members,
-    (address, nonce): (Address, u64),
-) -> anyhow::Result<()> {
-    let pending = transaction_count(members, address, "pending").await?;
+/// Fails unless each of an account's transactions below `nonce` is in a block or in the pool.
+async fn check_pending(client: &mut Members, address: Address, nonce: u64) -> anyhow::Result<()> {
+    let pending = transaction_count(client, address, "pending").await?;
     ensure!(
         pending >= nonce,
         "some of the load generator's transactions were reverted or dropped after the node had accepted them, for \
@@ -226,9 +219,9 @@ async fn check_pending(
 }
 
 async fn transaction_count(
-    members: &mut Members,
+    client: &mut Members,
     address: Address,
     tag: &str,
 ) -> anyhow::Result<u64> {
-    Ok(members.call::<U64>("eth_getTransactionCount", (address, tag)).await?.to())
+    Ok(client.call::<U64>("eth_getTransactionCount", (address, tag)).await?.to())
 }

@@ -1,6 +1,8 @@
-//! Finding blocks and reading them: `block.json` and `pre_state.json` in one folder; codes and
-//! hashes of earlier blocks there or in the folders above; and, if there are such, `witness.json`
-//! and the `chain.json` above.
+//! Finds and reads the recorded blocks of a pack.
+//!
+//! Each block has a folder with `block.json`, `pre_state.json` and optionally `witness.json`.
+//! Bytecodes, hashes of earlier blocks and an optional `chain.json` are in that folder or in one of
+//! its ancestors.
 
 use super::pre_state::{PreAccount, PreState};
 use crate::system::{output, text_file};
@@ -25,7 +27,7 @@ pub(super) const PRE_STATE: &str = "pre_state.json";
 pub(super) const WITNESS: &str = "witness.json";
 pub(super) const CHAIN: &str = "chain.json";
 const CODES: &str = "bytecodes.json";
-/// Beginning of the names of files with hashes of earlier blocks.
+/// Name prefix of the files that hold hashes of earlier blocks.
 const HASHES: &str = "block_hashes";
 
 /// A block together with its pre-state.
@@ -35,11 +37,11 @@ pub(super) struct PreparedBlock {
     pub(super) transactions: Vec<Transaction>,
     pub(super) withdrawals: Vec<alloy_eips::eip4895::Withdrawal>,
     pub(super) state: PreState,
-    /// Gives the state root.
+    /// The execution witness, if recorded. It allows computing the state root after the block.
     pub(super) witness: Option<WitnessState>,
 }
 
-/// A block without its pre-state.
+/// A block parsed from JSON-RPC, without its pre-state.
 #[derive(Debug)]
 pub(super) struct BlockBody {
     pub(super) header: Header,
@@ -48,13 +50,14 @@ pub(super) struct BlockBody {
 }
 
 impl BlockBody {
-    /// Reads a result of `eth_getBlockByNumber` with whole transactions.
+    /// Parses a result of `eth_getBlockByNumber` with full transactions, and verifies its
+    /// transactions root.
     pub(super) fn new(json: Value) -> anyhow::Result<Self> {
         let block: Block =
             serde_json::from_value(json).with_context(|| format!("{BLOCK} does not parse"))?;
         let header = block.header.inner;
-        let is_whole = block.transactions.is_full() || block.transactions.is_empty();
-        ensure!(is_whole, "{BLOCK} has hashes in place of transactions");
+        let has_full_transactions = block.transactions.is_full() || block.transactions.is_empty();
+        ensure!(has_full_transactions, "{BLOCK} has hashes in place of transactions");
         let transactions: Vec<Transaction> =
             block.transactions.into_transactions().map(|tx| Arc::new(tx.inner)).collect();
         let root = transactions_root(&transactions);
@@ -76,7 +79,7 @@ impl BlockBody {
 pub(super) struct Witness {
     state: Vec<Bytes>,
     codes: Vec<Bytes>,
-    /// RLP from reth, objects from geth.
+    /// Ancestor headers, which reth returns as RLP and geth as JSON objects.
     headers: Vec<Value>,
 }
 
@@ -100,8 +103,8 @@ pub(super) fn chain_file(folder: &Path) -> anyhow::Result<Option<PathBuf>> {
     Ok(files_above(folder, |name| name == CHAIN)?.into_iter().next())
 }
 
-/// Every folder with a block among these and below them, in the order of their names, numbers by
-/// value.
+/// Returns every block folder in or below `dirs`. Subfolders are sorted by name, and numeric names
+/// by value.
 pub(super) fn find(dirs: &[PathBuf]) -> anyhow::Result<Vec<PathBuf>> {
     let mut folders = Vec::new();
     for dir in dirs {
@@ -117,7 +120,8 @@ pub(super) fn find(dirs: &[PathBuf]) -> anyhow::Result<Vec<PathBuf>> {
     Ok(folders)
 }
 
-/// `seen` holds the real paths of the visited folders, because links may form a loop.
+/// Recursively appends the block folders in `dir` to `folders`. `seen` holds the canonical paths of
+/// the visited folders, because links may form a loop.
 fn collect(
     dir: &Path,
     seen: &mut BTreeSet<PathBuf>,
@@ -131,22 +135,22 @@ fn collect(
     if entries.iter().any(|entry| entry.ends_with(BLOCK) || entry.ends_with(PRE_STATE)) {
         folders.push(dir.to_owned());
     }
-    let mut below: Vec<PathBuf> = entries.into_iter().filter(|entry| entry.is_dir()).collect();
-    below.sort_by_cached_key(|path| {
+    let mut subfolders: Vec<PathBuf> = entries.into_iter().filter(|entry| entry.is_dir()).collect();
+    subfolders.sort_by_cached_key(|path| {
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         (name.parse::<u64>().unwrap_or(u64::MAX), name)
     });
-    below.iter().try_for_each(|dir| collect(dir, seen, folders))
+    subfolders.iter().try_for_each(|dir| collect(dir, seen, folders))
 }
 
-/// Files that several blocks share, read once.
+/// Reads recorded blocks from their folders, and caches the bytecode files that they share.
 #[derive(Debug, Default)]
 pub(super) struct Library {
     codes: BTreeMap<PathBuf, Arc<BTreeMap<B256, Bytes>>>,
 }
 
 impl Library {
-    /// Reads the block of a folder.
+    /// Reads the block in `folder` together with its pre-state.
     pub(super) fn load(
         &mut self,
         folder: &Path,
@@ -179,7 +183,7 @@ impl Library {
         })
     }
 
-    /// Code files from the folder up.
+    /// Returns the contents of the bytecode files in `folder` and its ancestors, nearest first.
     fn codes_above(&mut self, folder: &Path) -> anyhow::Result<Vec<Arc<BTreeMap<B256, Bytes>>>> {
         let mut found = Vec::new();
         for path in files_above(folder, |name| name == CODES)? {
@@ -197,9 +201,9 @@ impl Library {
 
 fn hashes_above(folder: &Path, block: u64) -> anyhow::Result<BTreeMap<u64, B256>> {
     let mut hashes = BTreeMap::new();
-    let own_folder = fs::canonicalize(folder)?;
+    let block_folder = fs::canonicalize(folder)?;
     for path in files_above(folder, |name| name.starts_with(HASHES))? {
-        let of_file = match path.extension().and_then(|extension| extension.to_str()) {
+        let file_hashes = match path.extension().and_then(|extension| extension.to_str()) {
             Some("json") => read(&path).and_then(|file| {
                 listed_hashes(file, block).with_context(|| path.display().to_string())
             }),
@@ -210,20 +214,20 @@ fn hashes_above(folder: &Path, block: u64) -> anyhow::Result<BTreeMap<u64, B256>
             }
             _ => continue,
         };
-        let of_file = match of_file {
+        let file_hashes = match file_hashes {
             // A file above the block's folder may belong to another program. A block that needs one
             // of its hashes fails.
-            Err(error) if path.parent() != Some(own_folder.as_path()) => {
+            Err(error) if path.parent() != Some(block_folder.as_path()) => {
                 output::progress(&format!(
                     "warning: ignoring {}",
                     output::printable(&format!("{error:#}"))
                 ));
                 continue;
             }
-            of_file => of_file?,
+            file_hashes => file_hashes?,
         };
         // Hashes from the file nearest to the block take precedence.
-        of_file.into_iter().for_each(|(number, hash)| {
+        file_hashes.into_iter().for_each(|(number, hash)| {
             hashes.entry(number).or_insert(hash);
         });
     }
@@ -237,15 +241,16 @@ fn listed_hashes(
     block: u64,
 ) -> anyhow::Result<BTreeMap<u64, B256>> {
     if file.values().any(Value::is_object) {
-        let of_block = file.remove(&block).unwrap_or_else(|| Value::Object(serde_json::Map::new()));
-        return Ok(serde_json::from_value(of_block)?);
+        let block_hashes =
+            file.remove(&block).unwrap_or_else(|| Value::Object(serde_json::Map::new()));
+        return Ok(serde_json::from_value(block_hashes)?);
     }
     let hash = |(number, hash)| Ok((number, serde_json::from_value(hash)?));
     file.into_iter().map(hash).collect()
 }
 
-/// A map of numbers to hashes as bincode 2 writes it: a count, then number, length and bytes of
-/// each.
+/// Decodes a map of block numbers to hashes in the format of bincode 2: a count, then each entry's
+/// number, hash length and hash.
 fn packed_hashes(mut bytes: &[u8]) -> Option<BTreeMap<u64, B256>> {
     let count = packed_integer(&mut bytes)?;
     let mut hashes = BTreeMap::new();
@@ -259,7 +264,8 @@ fn packed_hashes(mut bytes: &[u8]) -> Option<BTreeMap<u64, B256>> {
     Some(hashes)
 }
 
-/// A byte, or a mark and 2, 4 or 8 bytes, little-endian.
+/// Decodes a bincode variable-length integer: one byte, or a marker followed by 2, 4 or 8
+/// little-endian bytes.
 fn packed_integer(bytes: &mut &[u8]) -> Option<u64> {
     let (first, rest) = bytes.split_first()?;
     let length = match first {
@@ -277,20 +283,20 @@ fn packed_integer(bytes: &mut &[u8]) -> Option<u64> {
     Some(number.iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte)))
 }
 
-/// Files with fitting names in the folder and in those above it, the nearest first.
-fn files_above(folder: &Path, fits: impl Fn(&str) -> bool) -> anyhow::Result<Vec<PathBuf>> {
+/// Returns the files with matching names in `folder` and its ancestors, nearest first.
+fn files_above(folder: &Path, is_match: impl Fn(&str) -> bool) -> anyhow::Result<Vec<PathBuf>> {
     let folder = fs::canonicalize(folder).with_context(|| folder.display().to_string())?;
     let mut files = Vec::new();
     for dir in folder.ancestors() {
         // Skip a parent directory that cannot be listed.
         let Ok(entries) = fs::read_dir(dir) else { continue };
         let names = entries.flatten().map(|entry| entry.path());
-        let mut fitting: Vec<PathBuf> = names
-            .filter(|path| path.file_name().and_then(|name| name.to_str()).is_some_and(&fits))
+        let mut matching: Vec<PathBuf> = names
+            .filter(|path| path.file_name().and_then(|name| name.to_str()).is_some_and(&is_match))
             .filter(|path| path.is_file())
             .collect();
-        fitting.sort();
-        files.extend(fitting);
+        matching.sort();
+        files.extend(matching);
     }
     Ok(files)
 }
@@ -330,11 +336,11 @@ mod tests {
         let hash = B256::repeat_byte(9);
         let parse = |text: &str| serde_json::from_str(text).unwrap();
         let by_block = format!(r#"{{"5": {{"4": "{hash}"}}, "7": {{}}}}"#);
-        let of_all = format!(r#"{{"4": "{hash}"}}"#);
+        let flat = format!(r#"{{"4": "{hash}"}}"#);
         let expected = BTreeMap::from([(4, hash)]);
         assert_eq!(listed_hashes(parse(&by_block), 5).unwrap(), expected);
         assert_eq!(listed_hashes(parse(&by_block), 6).unwrap(), BTreeMap::new());
-        assert_eq!(listed_hashes(parse(&of_all), 6).unwrap(), expected);
+        assert_eq!(listed_hashes(parse(&flat), 6).unwrap(), expected);
         assert!(listed_hashes(parse(r#"{"4": 7}"#), 6).is_err());
     }
 

@@ -1,4 +1,4 @@
-//! The rules of the chain that blocks are of.
+//! The configuration and hardfork schedule of the chain whose blocks are replayed.
 
 use alloy_genesis::{ChainConfig, Genesis};
 use alloy_hardforks::{EthereumHardfork, ForkCondition};
@@ -7,7 +7,7 @@ use anyhow::Context;
 use blockraft_primitives::{ChainSpec, ClusterGenesis, Hardfork, Settings, SettingsRecord};
 use serde_json::{Value, json};
 
-/// The chain of a pack that names none.
+/// Mainnet's chain id, which is assumed for recorded blocks without a chain configuration.
 pub(super) const MAINNET: u64 = 1;
 
 /// The deposit contract of mainnet and Hoodi (EIP-6110).
@@ -31,8 +31,9 @@ pub(super) fn known(chain_id: u64) -> Option<ChainConfig> {
         deposit_contract_address: Some(deposit_contract),
         ..ChainConfig::default()
     };
-    for fork in Hardfork::all() {
-        let condition = schedule.iter().find(|(listed, _)| *listed == EthereumHardfork::from(fork));
+    for hardfork in Hardfork::all() {
+        let condition =
+            schedule.iter().find(|(scheduled, _)| *scheduled == EthereumHardfork::from(hardfork));
         let start = match condition.map(|(_, condition)| *condition) {
             Some(ForkCondition::Block(start) | ForkCondition::Timestamp(start)) => Some(start),
             Some(ForkCondition::TTD { activation_block_number, total_difficulty, .. }) => {
@@ -41,24 +42,24 @@ pub(super) fn known(chain_id: u64) -> Option<ChainConfig> {
             }
             Some(ForkCondition::Never) | None => None,
         };
-        fork.set_start(&mut config, start);
-        // The limits of later forks are taken from the upstream.
-        if let Some(params) = fork.blob_params().filter(|_| fork <= Hardfork::MAINNET) {
-            config.blob_schedule.insert(fork.name().to_owned(), params);
+        hardfork.set_start(&mut config, start);
+        // The blob limits of later hardforks are taken from the upstream.
+        if let Some(params) = hardfork.blob_params().filter(|_| hardfork <= Hardfork::MAINNET) {
+            config.blob_schedule.insert(hardfork.name().to_owned(), params);
         }
     }
     Some(config)
 }
 
-/// Reads the config of a genesis file, or a config by itself.
+/// Parses a chain configuration from a whole genesis file or from a bare `config` object.
 pub(super) fn parse(mut json: Value) -> anyhow::Result<ChainConfig> {
     let config = json.get_mut("config").map(Value::take).unwrap_or(json);
     let genesis = json!({ "config": config, "gasLimit": 0 }).to_string();
     Ok(ClusterGenesis::from_file(genesis.as_bytes())?.genesis.config)
 }
 
-/// Returns a config as JSON that [`parse`] reads: a terminal total difficulty beyond 64 bits is
-/// text.
+/// Converts a chain configuration to JSON that [`parse`] accepts. The terminal total difficulty is
+/// written as a string, because it may exceed 64 bits.
 pub(super) fn to_json(config: &ChainConfig) -> Value {
     let mut json = json!(ChainConfig { terminal_total_difficulty: None, ..config.clone() });
     if let Some(difficulty) = config.terminal_total_difficulty {
@@ -67,17 +68,18 @@ pub(super) fn to_json(config: &ChainConfig) -> Value {
     json
 }
 
-/// Returns a config with other beginnings of forks, by their keys of a genesis file.
+/// Returns a chain configuration with hardfork activations overridden. Each override names its key
+/// in a genesis file.
 pub(super) fn with_forks(
     config: &ChainConfig,
-    forks: &[(String, Option<u64>)],
+    overrides: &[(String, Option<u64>)],
 ) -> anyhow::Result<ChainConfig> {
     let mut json = to_json(config);
-    forks.iter().for_each(|(key, at)| json[key] = json!(at));
+    overrides.iter().for_each(|(key, activation)| json[key] = json!(activation));
     parse(json).context("cannot apply --fork to the chain configuration")
 }
 
-/// Returns the rules of a config, with the options of a chain of this program.
+/// Builds the chain spec of a chain configuration, including its BlockRaFT options.
 pub(super) fn spec(config: ChainConfig) -> anyhow::Result<ChainSpec> {
     let genesis = ClusterGenesis::new(Genesis { config, ..Genesis::default() })?;
     Ok(Settings::new(&genesis, SettingsRecord::default())?.spec().as_ref().clone())
@@ -102,18 +104,20 @@ mod tests {
             (17_000, Schedule::holesky()),
             (560_048, Schedule::hoodi()),
         ];
-        for (chain_id, theirs) in chains {
-            let ours = rules(chain_id);
-            for fork in EthereumHardfork::VARIANTS
+        for (chain_id, alloy_schedule) in chains {
+            let local_spec = rules(chain_id);
+            for hardfork in EthereumHardfork::VARIANTS
                 .iter()
-                .filter(|fork| chain_id == 1 || **fork != EthereumHardfork::Dao)
+                .filter(|hardfork| chain_id == 1 || **hardfork != EthereumHardfork::Dao)
             {
-                let conditions =
-                    [ours.ethereum_fork_activation(*fork), theirs.ethereum_fork_activation(*fork)];
+                let conditions = [
+                    local_spec.ethereum_fork_activation(*hardfork),
+                    alloy_schedule.ethereum_fork_activation(*hardfork),
+                ];
                 let [got, expected] = conditions.map(|condition| {
                     (condition.block_number(), condition.as_timestamp(), condition.is_ttd())
                 });
-                assert_eq!(got, expected, "{fork} of chain {chain_id}");
+                assert_eq!(got, expected, "{hardfork} of chain {chain_id}");
             }
         }
     }

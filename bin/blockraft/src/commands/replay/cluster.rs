@@ -24,24 +24,24 @@ use std::{
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
-/// Bytes of one upload: in hexadecimal they fit a request.
+/// Size of one upload chunk. Encoded as hexadecimal, a chunk fits into one RPC request.
 const PIECE_BYTES: usize = 2 << 20;
-/// The ports of a devnet lie above those that the kernel gives to outgoing connections.
+/// Ports for a temporary devnet. They lie above the kernel's range of ephemeral ports.
 const PORTS: std::ops::Range<u16> = 61_000..65_000;
-/// Ports that are set apart for one devnet.
+/// Number of consecutive ports reserved for one devnet.
 const PORT_COUNT: u16 = 32;
 
-/// One member of a cluster, as its client.
+/// A client of the cluster member through which blocks are replayed.
 #[derive(Debug)]
 pub(super) struct Cluster {
     member: Upstream,
     runtime: Runtime,
-    /// A genesis file with the rules of the blocks' chain.
+    /// Genesis JSON with the configuration of the replayed chain.
     genesis: Bytes,
     _devnet: Option<Devnet>,
 }
 
-/// A devnet that ends when this is dropped, or when this process does.
+/// A devnet in a child process, which stops when this value is dropped or this process exits.
 #[derive(Debug)]
 struct Devnet {
     process: Child,
@@ -50,15 +50,15 @@ struct Devnet {
 
 impl Drop for Devnet {
     fn drop(&mut self) {
-        // Waiting closes its standard input. An error means that it is gone.
+        // Waiting closes its standard input. An error means that it has already exited.
         let _ = self.process.wait();
     }
 }
 
 impl Cluster {
-    /// Connects to a member.
+    /// Connects to the cluster member at `url`.
     pub(super) fn at(url: &str, config: &ChainConfig) -> anyhow::Result<Self> {
-        // A piece that is sent twice would not fit the upload.
+        // Requests are not retried, because a repeated chunk would not match the upload's offset.
         let options =
             UpstreamOptions { retries: 0, uses_proxy: false, ..UpstreamOptions::default() };
         let member =
@@ -83,7 +83,7 @@ impl Cluster {
         {
             command.args([flag, &value.to_string()]);
         }
-        // They are meant for the user's own nodes.
+        // These variables configure the user's own nodes, and must not affect this devnet.
         for (name, _) in std::env::vars_os()
             .filter(|(name, _)| name.as_encoded_bytes().starts_with(b"BLOCKRAFT_"))
         {
@@ -111,7 +111,7 @@ impl Cluster {
         Ok(Self { _devnet: Some(devnet), ..Self::at(url, config)? })
     }
 
-    /// Sends a block with its state, and returns the hash that names it.
+    /// Uploads a block with its pre-state, and returns the hash that identifies the upload.
     pub(super) fn upload(
         &self,
         block: &PreparedBlock,
@@ -119,20 +119,20 @@ impl Cluster {
         variant: Option<&Variant>,
     ) -> anyhow::Result<B256> {
         let state = block.state.known();
-        let earlier = (0..header.number).rev().take(256);
+        let ancestor_numbers = (0..header.number).rev().take(256);
         let rlp = alloy_rlp::encode(ReplayBlock {
             genesis: self.genesis.clone(),
             header: header.clone(),
             transactions: encode_transactions(&block.transactions).into(),
             withdrawals: block.withdrawals.clone(),
             state: as_diff(state),
-            block_hashes: earlier
+            block_hashes: ancestor_numbers
                 .map(|number| state.block_hashes.get(&number).copied().unwrap_or_default())
                 .collect(),
             variant: variant.map(serde_json::to_vec).transpose()?.map(Bytes::from),
         });
-        for (index, piece) in rlp.chunks(PIECE_BYTES).enumerate() {
-            let params = json!([index * PIECE_BYTES, Bytes::copy_from_slice(piece)]);
+        for (index, chunk) in rlp.chunks(PIECE_BYTES).enumerate() {
+            let params = json!([index * PIECE_BYTES, Bytes::copy_from_slice(chunk)]);
             match self.request::<()>("blockraft_replayUpload", params) {
                 Err(error) if error.remote().is_some_and(|error| error.code == -32601) => {
                     bail!(
@@ -146,7 +146,7 @@ impl Cluster {
         Ok(keccak256(rlp))
     }
 
-    /// Has the members execute the block that was sent last.
+    /// Executes the most recently uploaded block once on the cluster's members.
     pub(super) fn round(&self, hash: B256) -> Result<ReplayRound, ForkError> {
         self.request("blockraft_replayBlock", json!([hash]))
     }
@@ -156,20 +156,21 @@ impl Cluster {
     }
 }
 
-/// Returns the first of [`PORT_COUNT`] free ports. The search begins by the process id, so that two
-/// commands seldom meet.
+/// Returns the first of [`PORT_COUNT`] free ports. The search starts at an offset derived from the
+/// process id, so that concurrent commands seldom collide.
 fn free_ports() -> anyhow::Result<u16> {
     let is_free =
         |port| ports::loopback(port, 0).is_ok_and(|address| ports::check_free(address, "").is_ok());
-    let firsts = PORTS.step_by(PORT_COUNT.into());
-    let count = firsts.len();
-    let mut firsts = firsts.cycle().skip(std::process::id() as usize % count).take(count);
-    firsts
+    let range_starts = PORTS.step_by(PORT_COUNT.into());
+    let count = range_starts.len();
+    let mut range_starts =
+        range_starts.cycle().skip(std::process::id() as usize % count).take(count);
+    range_starts
         .find(|first| (*first..first + PORT_COUNT).all(is_free))
         .context("no free ports for a devnet: use an existing cluster with --cluster")
 }
 
-/// Returns the diff that makes a state of the empty one.
+/// Returns the diff that turns the empty state into `state`.
 fn as_diff(state: &MemoryState) -> StateDiff {
     let account = |address: &Address| {
         let slots = state.storage.get(address).into_iter().flatten();

@@ -7,7 +7,7 @@
 use super::{
     blocks::{self, BLOCK, BlockBody, CHAIN, Witness},
     chain, pack,
-    pre_state::{PreAccount, Recorder},
+    pre_state::{PreAccount, Reads, Recorder},
     schedule,
 };
 use crate::{cli::ReplaySource, system::output};
@@ -24,7 +24,6 @@ use futures::{StreamExt, TryStreamExt, stream};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::{
-    collections::BTreeMap,
     ops::RangeInclusive,
     path::{Path, PathBuf},
     sync::{
@@ -34,20 +33,20 @@ use std::{
 };
 use tokio::task::spawn_blocking;
 
-/// Blocks that are fetched at the same time.
+/// Number of blocks that are fetched concurrently.
 const CONCURRENT_BLOCKS: usize = 4;
 
-/// The sources in the order of preference.
+/// The ways to obtain a block's pre-state, in order of preference.
 const SOURCES: [ReplaySource; 4] =
     [ReplaySource::Witness, ReplaySource::Prestate, ReplaySource::AccessList, ReplaySource::Reads];
 
-/// Fills a pack from one node.
+/// Downloads blocks and their pre-states from an upstream node into a pack folder.
 pub(super) struct Fetcher {
     upstream: Arc<Upstream>,
     pack: PathBuf,
     spec: Arc<ChainSpec>,
     sources: Vec<ReplaySource>,
-    /// Sources that the node lacks, from the first on.
+    /// The number of pre-state sources, counted from the first, that the upstream does not support.
     skipped: AtomicUsize,
 }
 
@@ -67,28 +66,29 @@ struct ChangedSlot {
     key: U256,
 }
 
-/// Returns the rules of the node's chain, and writes them into the pack. `given` are those of the
-/// user.
+/// Determines the configuration of the upstream's chain, and writes it into the pack. `given` is
+/// the configuration from `--genesis`, if any.
 pub(super) async fn chain_config(
-    (upstream, chain_id): (&Upstream, u64),
+    upstream: &Upstream,
+    chain_id: u64,
     pack: &Path,
     given: Option<ChainConfig>,
     blocks: RangeInclusive<u64>,
 ) -> anyhow::Result<ChainConfig> {
     let file = pack.join(CHAIN);
-    let kept = file.exists().then(|| chain::parse(blocks::read(&file)?)).transpose()?;
+    let saved = file.exists().then(|| chain::parse(blocks::read(&file)?)).transpose()?;
     for (config, source) in
-        [(&kept, "the pack: choose another directory with --pack"), (&given, "--genesis")]
+        [(&saved, "the pack: choose another directory with --pack"), (&given, "--genesis")]
     {
-        let other = config.as_ref().map_or(chain_id, |config| config.chain_id);
+        let configured_id = config.as_ref().map_or(chain_id, |config| config.chain_id);
         ensure!(
-            other == chain_id,
-            "{} serves chain {chain_id}, which differs from chain {other} of {source}",
+            configured_id == chain_id,
+            "{} serves chain {chain_id}, which differs from chain {configured_id} of {source}",
             upstream.host()
         );
     }
     let is_given = given.is_some();
-    let mut config = match given.or_else(|| chain::known(chain_id)).or_else(|| kept.clone()) {
+    let mut config = match given.or_else(|| chain::known(chain_id)).or_else(|| saved.clone()) {
         Some(config) => config,
         None => match upstream.request("debug_chainConfig", json!([])).await {
             Ok(config) => chain::parse(config)?,
@@ -103,8 +103,8 @@ pub(super) async fn chain_config(
         },
     };
     if !is_given {
-        kept.inspect(|kept| schedule::keep_detected_forks(&mut config, kept));
-        // A pack of an earlier release may hold blocks of a fork that its config lacks.
+        saved.inspect(|saved| schedule::keep_detected_forks(&mut config, saved));
+        // A pack of an earlier release may hold blocks of a hardfork that its config lacks.
         let last = pack.join(blocks.end().to_string()).join(BLOCK);
         let is_covered = last.exists()
             && (config.amsterdam_time.is_some()
@@ -120,7 +120,7 @@ pub(super) async fn chain_config(
 }
 
 impl Fetcher {
-    /// Without a `source`, the best one that the node has is used.
+    /// Creates a fetcher. Without a `source`, it uses the best one that the upstream supports.
     pub(super) fn new(
         upstream: Arc<Upstream>,
         pack: PathBuf,
@@ -131,9 +131,9 @@ impl Fetcher {
         Self { upstream, pack, spec: Arc::new(spec), sources, skipped: AtomicUsize::new(0) }
     }
 
-    /// Fetches the blocks that the pack lacks, and returns the folders of all.
+    /// Fetches the blocks that the pack lacks, and returns the folders of all requested blocks.
     pub(super) async fn fetch(&self, numbers: RangeInclusive<u64>) -> anyhow::Result<Vec<PathBuf>> {
-        let one = async |number: u64| {
+        let fetch_one = async |number: u64| {
             let folder = self.pack.join(number.to_string());
             if !folder.join(BLOCK).exists() {
                 let source = self
@@ -145,7 +145,7 @@ impl Fetcher {
             Ok(folder)
         };
         self.check_kept_block(numbers.clone()).await?;
-        stream::iter(numbers).map(one).buffered(CONCURRENT_BLOCKS).try_collect().await
+        stream::iter(numbers).map(fetch_one).buffered(CONCURRENT_BLOCKS).try_collect().await
     }
 
     /// Fails if the last of these blocks in the pack differs from the upstream's, as happens when a
@@ -156,13 +156,13 @@ impl Fetcher {
             return Ok(());
         };
         // The replay reports a damaged file.
-        let Ok(kept) = blocks::read::<Value>(&file(number)) else { return Ok(()) };
+        let Ok(saved) = blocks::read::<Value>(&file(number)) else { return Ok(()) };
         let served: Value = self
             .upstream
             .request("eth_getBlockByNumber", json!([U64::from(number), false]))
             .await?;
         ensure!(
-            served["hash"] == kept["hash"],
+            served["hash"] == saved["hash"],
             "the previously downloaded block {number} differs from the one at {}: choose another directory with --pack",
             self.upstream.host()
         );
@@ -235,9 +235,9 @@ impl Fetcher {
                     "debug_traceBlockByNumber",
                     json!([number, { "tracer": "prestateTracer" }]),
                 );
-                // The tracer leaves out an account that does not exist, so the first that is seen
-                // of an account may be its state after an earlier transaction. Only slots are
-                // taken: those of such an account are never read.
+                // The tracer leaves out an account that does not exist, so an account's first
+                // appearance may show its state after an earlier transaction. Only storage slots
+                // are taken from the trace: the slots of such an account are never read.
                 for (address, account) in PreAccount::of_traces(traces.await?)? {
                     keys.push(Key::Account(address));
                     records.extend(
@@ -249,9 +249,9 @@ impl Fetcher {
                 }
             }
             ReplaySource::AccessList => {
-                let list: Vec<AccessedAccount> =
+                let bal: Vec<AccessedAccount> =
                     self.upstream.request("eth_getBlockAccessList", json!([number])).await?;
-                for AccessedAccount { address, storage_reads, storage_changes } in list {
+                for AccessedAccount { address, storage_reads, storage_changes } in bal {
                     let slots =
                         storage_changes.into_iter().map(|slot| slot.key).chain(storage_reads);
                     keys.extend(
@@ -278,21 +278,15 @@ impl Fetcher {
     }
 }
 
-/// The values that a block reads.
-pub(super) struct Reads {
-    pub(super) accounts: BTreeMap<Address, PreAccount>,
-    pub(super) block_hashes: BTreeMap<u64, alloy_primitives::B256>,
-}
-
-/// Executes a block and returns its reads. A result that differs from the header is for the replay
-/// to report.
+/// Executes a block and returns its reads. A mismatch with the header is ignored here, because the
+/// replay reports it.
 fn record(spec: &ChainSpec, block: &BlockBody, state: impl StateReader) -> anyhow::Result<Reads> {
     let recorder = Recorder::new(state);
     let execute = |spec: &ChainSpec| {
         execute_block(spec, &recorder, &block.header, &block.transactions, &[], &block.withdrawals)
     };
-    // The replay chooses among the client variants of a signers' block, so it needs the reads of
-    // all.
+    // The replay chooses among the client variants of a Clique, IBFT or QBFT block, so it needs the
+    // reads of every variant.
     let variants = spec.other_variants(&block.header).into_iter();
     let valid_count =
         variants.filter_map(|variant| execute(&spec.with_variant(0, variant)).ok()).count();
@@ -302,7 +296,8 @@ fn record(spec: &ChainSpec, block: &BlockBody, state: impl StateReader) -> anyho
     }
 }
 
-/// Returns the keys that a block names by itself.
+/// Returns the accounts and slots that are known without executing the block: its beneficiary,
+/// withdrawal addresses, senders, recipients and access lists.
 fn keys_of_transactions(block: &BlockBody) -> Vec<Key> {
     let mut keys = vec![Key::Account(block.header.beneficiary)];
     keys.extend(block.withdrawals.iter().map(|withdrawal| Key::Account(withdrawal.address)));

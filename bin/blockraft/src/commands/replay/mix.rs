@@ -1,5 +1,5 @@
-//! A generated chain whose blocks hold the [mix](crate::commands::workload) of transfers, token
-//! transfers and swaps.
+//! A generated chain whose blocks hold the [workload](crate::commands::workload) of value
+//! transfers, token transfers and swaps.
 
 use super::{
     blocks::PreparedBlock,
@@ -26,10 +26,10 @@ use std::{fs, path::Path, sync::Arc};
 const USER_COUNT: u64 = 1_000;
 const POOL_COUNT: u64 = 24;
 const BLOCK_TX_COUNT: u64 = 300;
-/// Holds the transactions that set the contracts up.
+/// Block gas limit, high enough for all setup transactions to fit into one block.
 const BLOCK_GAS_LIMIT: u64 = 10_000_000_000;
 
-/// Returns the rules of the generated chain: those of `dev`, without its exemptions.
+/// Returns the configuration of the generated chain: that of `dev`, without its BlockRaFT options.
 pub(super) fn config(newest: Hardfork) -> anyhow::Result<ChainConfig> {
     let mut config = ClusterGenesis::from_json(DEV_GENESIS)?.genesis.config;
     config.extra_fields.clear();
@@ -38,7 +38,8 @@ pub(super) fn config(newest: Hardfork) -> anyhow::Result<ChainConfig> {
     Ok(config)
 }
 
-/// The chain generated so far. Generation is deterministic, so every run has the same blocks.
+/// An in-memory chain that generates blocks to replay. Generation is deterministic, so every run
+/// has the same blocks.
 pub(super) struct Mix<'a> {
     spec: &'a ChainSpec,
     state: MemoryState,
@@ -70,20 +71,20 @@ impl<'a> Mix<'a> {
         let funded = Account { balance: U256::from(1_000_000 * ETHER), ..Account::default() };
         state.accounts.extend(users.iter().map(|user| (*user, funded)));
         let head = Header { gas_limit: BLOCK_GAS_LIMIT, ..genesis.header.into_inner() }.seal_slow();
-        let set_up = workload.set_up()?;
-        let mut mix = Self { spec, state, head, workload, pack };
-        let set_up: Vec<_> = set_up.into_iter().map(|tx| mix.with_sender(tx)).collect();
-        let built = mix.build(&mix.state, &set_up)?;
-        mix.append(&built);
-        Ok(mix)
+        let setup_txs = workload.set_up()?;
+        let mut generated = Self { spec, state, head, workload, pack };
+        let setup_txs: Vec<_> = setup_txs.into_iter().map(|tx| generated.with_sender(tx)).collect();
+        let built = generated.build(&generated.state, &setup_txs)?;
+        generated.append(&built);
+        Ok(generated)
     }
 
-    /// Returns the next block, with what it reads.
+    /// Generates the next block, and returns it with its pre-state.
     pub(super) fn next_block(&mut self) -> anyhow::Result<PreparedBlock> {
         let first = self.head.number * BLOCK_TX_COUNT;
-        let drawn: Vec<_> =
+        let unsigned: Vec<_> =
             (first..first + BLOCK_TX_COUNT).map(|serial| self.workload.draw(serial)).collect();
-        let transactions: Vec<_> = drawn.into_iter().map(|tx| self.with_sender(tx)).collect();
+        let transactions: Vec<_> = unsigned.into_iter().map(|tx| self.with_sender(tx)).collect();
         let recorder = Recorder::new(&self.state);
         let built = self.build(&recorder, &transactions)?;
         let reads = recorder.into_reads();
@@ -102,8 +103,10 @@ impl<'a> Mix<'a> {
         })
     }
 
-    /// Completes a transaction without signing it: a replay takes the sender as known.
-    fn with_sender(&self, (user, tx): UserTransaction) -> Transaction {
+    /// Fills in a transaction's chain id and fees, and attaches its sender. The signature is a
+    /// placeholder, because a replay does no sender recovery.
+    fn with_sender(&self, unsigned: UserTransaction) -> Transaction {
+        let (user, tx) = unsigned;
         let tx = TxEip1559 {
             chain_id: self.spec.chain_id,
             max_fee_per_gas: 10 * GWEI,

@@ -1,48 +1,18 @@
-//! Writes packs, and unpacks their archives: tar, plain or compressed with gzip or zstd.
+//! Writes a pack: a folder of recorded blocks with their pre-states, which can be replayed offline.
 
 use super::{
     blocks::{BLOCK, CHAIN, PRE_STATE, WITNESS, Witness},
     chain,
-    fetch::Reads,
+    pre_state::Reads,
 };
-use crate::system::{compression::decompressed, output_file};
+use crate::system::output_file;
 use alloy_genesis::ChainConfig;
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use blockraft_storage::create_dirs;
 use serde::Serialize;
-use std::{
-    fs::File,
-    io::{self, Read},
-    path::Path,
-};
-use tempfile::TempDir;
+use std::path::Path;
 
-const TAR_HEADER_BYTES: u64 = 512;
-const DAMAGED: &str = "the archive is damaged";
-
-/// Unpacks an archive into a temporary folder. The format is detected from the first bytes, not
-/// from the file name.
-pub(super) fn unpack(archive: &Path) -> anyhow::Result<TempDir> {
-    let mut bytes = decompressed(File::open(archive)?)?;
-    let mut start = Vec::new();
-    bytes.by_ref().take(TAR_HEADER_BYTES).read_to_end(&mut start).context(DAMAGED)?;
-    let is_tar = start.get(257..262) == Some(b"ustar");
-    ensure!(is_tar, "expected a directory or an archive (tar, tar.gz or tar.zst)");
-    let mut archive = tar::Archive::new(start.as_slice().chain(bytes));
-    let folder = tempfile::Builder::new().prefix("blockraft-pack-").tempdir()?;
-    for entry in archive.entries()? {
-        let mut entry = entry.context(DAMAGED)?;
-        // No links; and `unpack_in` leaves out a path that leads outside.
-        if entry.header().entry_type().is_file() {
-            entry.unpack_in(folder.path())?;
-        }
-    }
-    // The checksum follows the last entry.
-    io::copy(&mut archive.into_inner(), &mut io::sink()).context(DAMAGED)?;
-    Ok(folder)
-}
-
-/// Creates the folder of a pack, and writes the rules of its chain.
+/// Creates the folder of a pack, and writes the chain configuration into it.
 pub(super) fn save_config(pack: &Path, config: &ChainConfig) -> anyhow::Result<()> {
     create_dirs(pack).with_context(|| format!("cannot create {}", pack.display()))?;
     write(&pack.join(CHAIN), &chain::to_json(config))

@@ -1,4 +1,4 @@
-//! The report as one page with plots, which needs no network and no scripts.
+//! The replay report as one HTML page with plots, which needs no network and no scripts.
 
 use super::{
     WARM,
@@ -14,18 +14,19 @@ const STYLE: &str = "body{font:15px system-ui,sans-serif;max-width:60rem;margin:
     .key{display:inline-block;width:.8rem;height:.8rem;margin:0 .3rem 0 .8rem}.failed{color:#b3261e}";
 const COLOURS: [&str; 6] = ["#2f6fb3", "#e08a1e", "#3f9b6b", "#a05bb8", "#c2503f", "#7a8594"];
 
-/// The circumstances of a replay.
+/// The chain, machine and time of a replay, as shown in the HTML report.
 #[derive(Debug)]
 pub(super) struct Origin {
     is_generated: bool,
     chain_id: u64,
-    /// Where the engine ran, as a phrase.
+    /// A phrase that says where the block engine ran, such as "on a cluster".
     engine: String,
     machine: String,
     unix_seconds: u64,
 }
 
-/// The arrangement of a block's values. Both use one scale for the whole plot.
+/// The arrangement of one block's values in a bar chart. Both layouts use one scale for the whole
+/// plot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Layout {
     /// The values are parts of one bar.
@@ -36,11 +37,14 @@ enum Layout {
 
 impl Origin {
     /// Describes a replay that ends now, on this machine.
-    pub(super) fn now(set: &Set, is_generated: bool) -> Self {
-        let engine = match set.cluster {
+    pub(super) fn now(replayer: &Set, is_generated: bool) -> Self {
+        let engine = match replayer.cluster {
             Some(_) => "on a cluster".to_owned(),
             None => {
-                format!("in one process (executors: {}, threads: {})", set.executors, set.threads)
+                format!(
+                    "in one process (executors: {}, threads: {})",
+                    replayer.executors, replayer.threads
+                )
             }
         };
         let processors = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
@@ -50,7 +54,7 @@ impl Origin {
         let cores = crate::system::processors::threads(None);
         Self {
             is_generated,
-            chain_id: set.spec.chain_id,
+            chain_id: replayer.spec.chain_id,
             engine,
             machine: format!("{model}, {cores} cores, {}", consts::OS),
             unix_seconds: SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs(),
@@ -58,8 +62,8 @@ impl Origin {
     }
 }
 
-/// Returns the page.
-pub(super) fn html(origin: &Origin, reports: &[BlockReport], total: &Total) -> String {
+/// Renders the complete HTML report of a replay.
+pub(super) fn html(environment: &Origin, reports: &[BlockReport], total: &Total) -> String {
     let failures: String = reports
         .iter()
         .filter(|report| report.error.is_some())
@@ -70,17 +74,17 @@ pub(super) fn html(origin: &Origin, reports: &[BlockReport], total: &Total) -> S
     } else {
         failures
     };
-    let blocks = if origin.is_generated {
+    let blocks = if environment.is_generated {
         format!("{} generated blocks", reports.len())
     } else {
-        format!("{} blocks of chain {}", reports.len(), origin.chain_id)
+        format!("{} blocks of chain {}", reports.len(), environment.chain_id)
     };
     let about = format!(
         "blockraft {} on {}, {}. The engine ran {}.",
         env!("BLOCKRAFT_VERSION"),
-        origin.machine,
-        utc(origin.unix_seconds),
-        origin.engine
+        environment.machine,
+        utc(environment.unix_seconds),
+        environment.engine
     );
     format!(
         "<!doctype html><html lang=en><meta charset=utf-8><meta name=viewport content=\"width=device-width\"><title>Replay</title>\
@@ -150,8 +154,8 @@ fn plots(reports: &[BlockReport]) -> String {
     .concat()
 }
 
-/// Returns a plot with a row for each block and a colour for each name; nothing if there are no
-/// rows.
+/// Returns a plot with a row for each block and a colour for each series name, or an empty string
+/// if there are no rows.
 fn plot(title: &str, names: &[&str], layout: Layout, rows: &[(u64, Vec<f64>)]) -> String {
     let length = |(_, values): &(u64, Vec<f64>)| match layout {
         Layout::Stacked => values.iter().sum(),
@@ -186,7 +190,7 @@ fn plot(title: &str, names: &[&str], layout: Layout, rows: &[(u64, Vec<f64>)]) -
     )
 }
 
-/// Formats a time as a date with hours and minutes.
+/// Formats a Unix timestamp as a UTC date with hours and minutes.
 fn utc(unix_seconds: u64) -> String {
     let mut year = 1970_u64;
     let mut month = 1;
@@ -204,7 +208,9 @@ fn utc(unix_seconds: u64) -> String {
             let minute = unix_seconds / 60 % 60;
             return format!("{year}-{month:02}-{:02} {hour:02}:{minute:02} UTC", days + 1);
         }
-        (year, month, days) = (year + month / 12, month % 12 + 1, days - length);
+        days -= length;
+        year += month / 12;
+        month = month % 12 + 1;
     }
 }
 

@@ -1,6 +1,5 @@
 //! The state on which one block runs, limited to what that block reads.
 
-use super::fetch::Reads;
 use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U256, keccak256};
 use anyhow::ensure;
 use blockraft_primitives::{Account, MemoryState, StateError, StateReader};
@@ -23,8 +22,8 @@ pub(super) struct PreAccount {
 }
 
 impl PreAccount {
-    /// Merges the results of `prestateTracer` over a block: the first value that is seen of each
-    /// key counts.
+    /// Merges the `prestateTracer` results of a block's transactions. For each account and slot,
+    /// the first value wins.
     pub(super) fn of_traces(traces: Vec<Value>) -> serde_json::Result<BTreeMap<Address, Self>> {
         let mut accounts = BTreeMap::<Address, Self>::new();
         for mut trace in traces {
@@ -41,7 +40,13 @@ impl PreAccount {
     }
 }
 
-/// Notes the values that are read of a state.
+/// The accounts, storage slots and block hashes that a block's execution has read.
+pub(super) struct Reads {
+    pub(super) accounts: BTreeMap<Address, PreAccount>,
+    pub(super) block_hashes: BTreeMap<u64, B256>,
+}
+
+/// A state reader that records the values read through it.
 pub(super) struct Recorder<S> {
     state: S,
     reads: Mutex<Reads>,
@@ -64,12 +69,13 @@ impl<S: StateReader> StateReader for Recorder<S> {
     fn account(&self, address: Address) -> Result<Option<Account>, StateError> {
         let Some(account) = self.state.account(address)? else { return Ok(None) };
         let mut reads = self.reads.lock();
-        let noted = reads.accounts.entry(address).or_default();
-        (noted.balance, noted.nonce) = (account.balance, U256::from(account.nonce));
+        let recorded = reads.accounts.entry(address).or_default();
+        recorded.balance = account.balance;
+        recorded.nonce = U256::from(account.nonce);
         if account.has_code() {
-            // A witness lacks the codes that the block does not run.
-            (noted.code_hash, noted.code) =
-                (Some(account.code_hash), self.state.code(account.code_hash).ok());
+            recorded.code_hash = Some(account.code_hash);
+            // A witness lacks bytecode that the block does not execute.
+            recorded.code = self.state.code(account.code_hash).ok();
         }
         Ok(Some(account))
     }
@@ -97,12 +103,12 @@ impl<S: StateReader> StateReader for Recorder<S> {
     }
 }
 
-/// A partial state with known gaps. Reading a missing value is an error and does not yield an empty
-/// value.
+/// The part of the parent state that one block reads. Reading a bytecode or block hash that was not
+/// recorded is an error, and does not yield an empty value.
 #[derive(Debug)]
 pub(super) struct PreState {
     state: MemoryState,
-    /// Codes that accounts have and no file holds.
+    /// Hashes of the bytecodes that no file provides, each with an account that has that code.
     missing: BTreeMap<B256, Address>,
 }
 
@@ -162,7 +168,7 @@ impl PreState {
         self.state.accounts.get(address).is_some_and(Account::has_code)
     }
 
-    /// How many codes of its accounts are missing.
+    /// Returns the number of bytecodes that accounts refer to and no file provides.
     pub(super) fn missing_codes(&self) -> usize {
         self.missing.len()
     }

@@ -9,14 +9,14 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The result of a block.
+/// The verdict on a replayed block.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) enum Status {
     /// Both serial and engine execution match the header.
     #[default]
     Passed,
-    /// Something differs.
+    /// An execution result differs from the header or from the serial executor's result.
     Failed,
     /// The block's files lack some of the data that its execution reads.
     Incomplete,
@@ -24,7 +24,7 @@ pub(super) enum Status {
     Unreadable,
 }
 
-/// A difference between two results.
+/// The reason why a replayed block did not pass, usually a mismatch between two results.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Difference {
@@ -40,7 +40,8 @@ pub(super) struct Difference {
     reason: String,
 }
 
-/// Durations of one repetition, in seconds.
+/// Execution times of one repetition of a block: the revm baseline, the serial executor and the
+/// parallel engine.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Times {
     pub(super) plain: f64,
@@ -48,7 +49,7 @@ pub(super) struct Times {
     pub(super) engine: f64,
 }
 
-/// An executor's part of a block.
+/// The transactions of a block that one executor ran, and the time that it took.
 #[derive(Clone, Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Share {
@@ -57,15 +58,15 @@ pub(super) struct Share {
     /// Duration of a simulated executor's last repetition, in seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) seconds: Option<f64>,
-    /// The executor's number in its cluster.
+    /// The executor's node id, if the block ran on a cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) member: Option<u64>,
-    /// The transactions that this member ran in the last repetition.
+    /// Indices of the transactions that this member ran in the last repetition.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) indices: Option<Vec<usize>>,
 }
 
-/// The times of a block on a cluster.
+/// Duration of each stage of replaying a block on a cluster.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Stages {
@@ -77,7 +78,7 @@ pub(super) struct Stages {
     pub(super) commit_seconds: f64,
 }
 
-/// One block.
+/// The result and measurements of replaying one block.
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct BlockReport {
@@ -88,7 +89,7 @@ pub(super) struct BlockReport {
     pub(super) error: Option<Difference>,
     pub(super) transactions: usize,
     pub(super) gas_used: u64,
-    /// A witness has confirmed the header's state root.
+    /// Whether an execution witness has confirmed the header's state root.
     pub(super) state_root_checked: bool,
     #[serde(skip)]
     pub(super) times: Vec<Times>,
@@ -96,7 +97,7 @@ pub(super) struct BlockReport {
     pub(super) speed: Option<Speed>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) stages: Option<Stages>,
-    /// The fields of the header that a cluster's result has, too.
+    /// Names of the header fields that the cluster's result matches.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) as_in_header: Vec<&'static str>,
     /// Number of outcomes per repetition that read a value which an earlier transaction then
@@ -116,7 +117,7 @@ pub(super) struct Speed {
     pub(super) engine_mgas_per_second: f64,
     /// Speed-up of the engine over the serial executor.
     pub(super) speed_up: f64,
-    /// Speed-up of the engine over the plain loop.
+    /// Speed-up of the engine over the revm baseline (the "plain loop" of the report).
     pub(super) speed_up_over_plain: f64,
 }
 
@@ -126,7 +127,7 @@ pub(super) struct Speed {
 pub(super) struct Total {
     pub(super) transactions: usize,
     pub(super) gas_used: u64,
-    /// Time of the plain loop in each repetition.
+    /// Time of the revm baseline in each repetition.
     plain_seconds: Vec<f64>,
     /// Time of the serial executor in each repetition.
     serial_seconds: Vec<f64>,
@@ -136,31 +137,31 @@ pub(super) struct Total {
     pub(super) speed: Option<Speed>,
     pub(super) conflicts: usize,
     pub(super) executed_again: usize,
-    /// Transactions that each executor ran.
+    /// Number of transactions that each executor ran.
     pub(super) share_per_executor: Vec<usize>,
 }
 
 impl Difference {
     pub(super) fn of_serial(error: ExecutionError, state: &PreState) -> Self {
-        let mut difference = Self::of_engine(&error);
-        difference.reason = error.to_string();
+        let mut failure = Self::of_engine(&error);
+        failure.reason = error.to_string();
         if matches!(error, ExecutionError::State(_)) {
-            difference.status = Status::Incomplete;
+            failure.status = Status::Incomplete;
             if state.missing_codes() > 1 {
                 let others =
                     format!("; {} codes of its accounts are missing", state.missing_codes());
-                difference.reason.push_str(&others);
+                failure.reason.push_str(&others);
             }
         }
-        difference
+        failure
     }
 
-    /// The difference if only the plain loop fails.
+    /// Describes an error that only the revm baseline produced.
     pub(super) fn of_plain(error: &ExecutionError) -> Self {
         Self { reason: format!("the plain loop alone: {error}"), ..Self::of_engine(error) }
     }
 
-    /// The difference if only the engine fails.
+    /// Describes an error that only the parallel engine produced.
     pub(super) fn of_engine(error: &ExecutionError) -> Self {
         let (transaction, field) = match error {
             ExecutionError::Transaction { index, hash, .. }
@@ -178,7 +179,7 @@ impl Difference {
         }
     }
 
-    /// The difference if only the cluster fails.
+    /// Describes an error that only the cluster produced.
     pub(super) fn of_cluster(reason: &str) -> Self {
         Self { field: None, ..Self::of_block("", format!("the cluster alone: {reason}")) }
     }
@@ -207,7 +208,7 @@ impl Difference {
     }
 }
 
-/// The field's name in JSON-RPC.
+/// Returns the JSON-RPC name of the mismatching header field.
 fn header_field(mismatch: &HeaderMismatch) -> &'static str {
     match mismatch {
         HeaderMismatch::GasUsed { .. } => "gasUsed",
@@ -251,8 +252,8 @@ impl BlockReport {
         Self { speed, ..self }
     }
 
-    pub(super) fn failed(self, difference: Difference) -> Self {
-        Self { status: difference.status, error: Some(difference), ..self }
+    pub(super) fn failed(self, failure: Difference) -> Self {
+        Self { status: failure.status, error: Some(failure), ..self }
     }
 }
 
@@ -269,15 +270,15 @@ impl Speed {
         let speed = |seconds: fn(&Times) -> f64| {
             gas as f64 / 1e6 / median(times.iter().map(seconds).collect())
         };
-        let plain = speed(|t| t.plain);
+        let baseline = speed(|t| t.plain);
         let serial = speed(|t| t.serial);
         let engine = speed(|t| t.engine);
         Some(Self {
-            plain_mgas_per_second: plain,
+            plain_mgas_per_second: baseline,
             serial_mgas_per_second: serial,
             engine_mgas_per_second: engine,
             speed_up: engine / serial,
-            speed_up_over_plain: engine / plain,
+            speed_up_over_plain: engine / baseline,
         })
     }
 }

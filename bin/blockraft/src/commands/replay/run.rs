@@ -29,10 +29,11 @@ use std::{
     sync::{Mutex, MutexGuard},
 };
 
-/// Header fields that execution gives.
+/// Maximum number of execution-derived header fields that are patched to diagnose an engine
+/// failure.
 const EXECUTED_FIELDS: usize = 5;
 
-/// Options of a replay.
+/// Replays blocks with the serial executor and the parallel engine, and compares and times them.
 #[derive(Debug)]
 pub(super) struct Set {
     pub(super) spec: ChainSpec,
@@ -48,7 +49,7 @@ pub(super) struct Set {
     pub(super) planner: Mutex<Planner>,
 }
 
-/// One run of a block by the engine.
+/// The result and duration of one execution of a block by the parallel engine.
 struct Run {
     result: BlockResult<ExecutedBlock>,
     remote_outcomes: usize,
@@ -59,13 +60,13 @@ struct Run {
 /// The reason why a block's repetitions stopped early.
 enum Stop {
     Differs(Difference),
-    /// No further block can run either.
+    /// The cluster cannot be used, so no further block can be replayed.
     NoCluster(anyhow::Error),
 }
 
 impl From<Difference> for Stop {
-    fn from(difference: Difference) -> Self {
-        Self::Differs(difference)
+    fn from(failure: Difference) -> Self {
+        Self::Differs(failure)
     }
 }
 
@@ -84,22 +85,22 @@ impl Set {
         report.executed_again = report.executed_again.div_ceil(self.repeats);
         match result {
             Ok(()) => Ok(report.passed()),
-            Err(Stop::Differs(difference)) => Ok(report.failed(difference)),
+            Err(Stop::Differs(failure)) => Ok(report.failed(failure)),
             Err(Stop::NoCluster(error)) => Err(error),
         }
     }
 
     fn rounds(&self, block: &PreparedBlock, report: &mut BlockReport) -> Result<(), Stop> {
         let variant = self.other_variant(block);
-        let other_spec = variant.clone().map(|variant| self.spec.with_variant(0, variant));
-        let spec = other_spec.as_ref().unwrap_or(&self.spec);
+        let variant_spec = variant.clone().map(|variant| self.spec.with_variant(0, variant));
+        let spec = variant_spec.as_ref().unwrap_or(&self.spec);
         let (header, serial) = Self::first_repetition(spec, block)?;
         if let Some(witness) = &block.witness {
             check_state_root(witness, &header, &serial)?;
             report.state_root_checked = true;
         }
         let input = input(spec, block, &header);
-        let plain_state = PlainState::new(block.state.known());
+        let baseline_state = PlainState::new(block.state.known());
         let (upload_seconds, upload) = measure_seconds(|| {
             self.cluster
                 .as_ref()
@@ -110,7 +111,7 @@ impl Set {
         });
         let upload = upload.map_err(Stop::NoCluster)?;
         for round in 0..=self.repeats {
-            let plain = plain_run(&input, plain_state.clone(), &serial)?;
+            let baseline_seconds = plain_run(&input, baseline_state.clone(), &serial)?;
             let (serial_seconds, _) = measure_seconds(|| serial_run(&input, block));
             let (engine, conflicts, executed_again) = match upload {
                 Some((cluster, hash)) => {
@@ -151,7 +152,11 @@ impl Set {
                 }
             };
             if round > 0 {
-                report.times.push(Times { plain, serial: serial_seconds, engine });
+                report.times.push(Times {
+                    plain: baseline_seconds,
+                    serial: serial_seconds,
+                    engine,
+                });
                 report.conflicts += conflicts;
                 report.executed_again += executed_again;
             }
@@ -159,8 +164,8 @@ impl Set {
         Ok(())
     }
 
-    /// Records the stage times of a repetition. The first one loads the block and contributes only
-    /// its load time.
+    /// Records the stage times of a repetition. The first repetition loads the block and
+    /// contributes only its load time.
     fn add_stages(&self, stages: &mut Stages, run: &ReplayRound, load_seconds: Option<f64>) {
         match load_seconds {
             Some(seconds) => stages.load_seconds = seconds,
@@ -171,8 +176,8 @@ impl Set {
         }
     }
 
-    /// Returns the client variant under which a signers' block matches its header, unless it is the
-    /// default one.
+    /// Returns the client variant under which a Clique, IBFT or QBFT block matches its header,
+    /// unless it is the default one.
     fn other_variant(&self, block: &PreparedBlock) -> Option<Variant> {
         let matches_header = |spec: &ChainSpec| {
             Self::first_repetition(spec, block).is_ok_and(|(header, serial)| {
@@ -218,16 +223,16 @@ impl Set {
 
     fn engine(&self, input: &BlockInput<'_>, block: &PreparedBlock) -> Result<Run, ExecutionError> {
         let mut shares = Vec::new();
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         let mut slowest = 0.0_f64;
         if self.executors > 1 {
             let (plan_seconds, planned) = measure_seconds(|| self.plan(input));
             for (executor, share) in planned.iter().enumerate() {
-                let (seconds, answer) = measure_seconds(|| {
+                let (seconds, response) = measure_seconds(|| {
                     let outcomes = execute_share(input, &block.state, share, self.options());
                     outcomes.map(|outcomes| encode_outcomes(&outcomes))
                 });
-                answers.push(answer?);
+                responses.push(response?);
                 slowest = slowest.max(plan_seconds + seconds);
                 shares.push(Share {
                     executor,
@@ -242,7 +247,7 @@ impl Set {
         let (seconds, result) = measure_seconds(|| {
             // As on a leader, the responses are decoded on all threads.
             let decode = |bytes: &Vec<u8>| decode_outcomes(bytes).expect("they were encoded above");
-            let remote_outcomes: Vec<_> = answers.par_iter().flat_map_iter(decode).collect();
+            let remote_outcomes: Vec<_> = responses.par_iter().flat_map_iter(decode).collect();
             let count = remote_outcomes.len();
             let threads = self.threads;
             let record_writes = self.executors > 1;
@@ -290,8 +295,8 @@ impl Set {
         planned
     }
 
-    /// The first difference between the engine's receipts and the oracle's, if only the engine
-    /// refuses the header.
+    /// Finds the first difference between the engine's and the serial executor's results for a
+    /// block that only the engine rejects.
     fn engine_difference(
         &self,
         input: &BlockInput<'_>,
@@ -305,8 +310,8 @@ impl Set {
             adopt_result(&mut header, mismatch);
             match self.engine(&BlockInput { header: &header, ..*input }, block) {
                 Ok(run) => {
-                    let difference = differs(&block.transactions, serial, &run.result.block);
-                    return difference.unwrap_or_else(|| Difference::of_engine(&error));
+                    let failure = differs(&block.transactions, serial, &run.result.block);
+                    return failure.unwrap_or_else(|| Difference::of_engine(&error));
                 }
                 Err(other) => error = other,
             }
@@ -315,9 +320,9 @@ impl Set {
     }
 }
 
-/// Compares a cluster's result with the oracle's, and returns the fields in which it is the
-/// header's. Before Byzantium the receipts root is not among them: it covers state roots, which a
-/// pack cannot give.
+/// Compares a cluster's result with the serial executor's, and returns the names of the fields that
+/// also match the header. Before Byzantium the receipts root is not among them: it covers state
+/// roots, which a pack cannot give.
 fn check_repetition(
     run: &ReplayRound,
     input: &BlockInput<'_>,
@@ -331,13 +336,13 @@ fn check_repetition(
         ("logsBloom", run.logs_bloom == bloom, run.logs_bloom == header.logs_bloom),
         ("stateDiff", run.diff_hash == keccak256(alloy_rlp::encode(&serial.diff)), false),
     ];
-    match checks.iter().find(|(_, is_oracles, _)| !is_oracles) {
+    match checks.iter().find(|(_, matches_serial, _)| !matches_serial) {
         Some((field, ..)) => {
             Err(Difference::of_block(field, "the cluster's is not the serial loop's".to_owned()))
         }
         None => Ok(checks
             .iter()
-            .filter(|(.., is_headers)| *is_headers)
+            .filter(|(.., matches_header)| *matches_header)
             .map(|(field, ..)| *field)
             .collect()),
     }
@@ -376,7 +381,7 @@ fn input<'a>(spec: &'a ChainSpec, block: &'a PreparedBlock, header: &'a Header) 
         spec,
         header,
         transactions: &block.transactions,
-        // Their rewards change balances alone, and no receipt.
+        // Ommer rewards change only balances, and affect no receipt.
         ommers: &[],
         withdrawals: &block.withdrawals,
     }
@@ -390,8 +395,8 @@ fn serial_run(
     execute_block(spec, &block.state, header, transactions, ommers, withdrawals)
 }
 
-/// Runs a block with the plain loop and returns the time in seconds. The time includes the
-/// post-processing that a node needs: receipts with their root and bloom, and the state diff.
+/// Runs a block with revm alone, as a baseline, and returns the time in seconds. The time includes
+/// the post-processing that a node needs: receipts with their root and bloom, and the state diff.
 fn plain_run(
     input: &BlockInput<'_>,
     mut state: PlainState,
@@ -428,7 +433,7 @@ fn adopt_result(header: &mut Header, mismatch: &HeaderMismatch) {
     }
 }
 
-/// The first thing in which the engine's result is not the oracle's.
+/// Returns the first difference between the engine's result and the serial executor's.
 fn differs(
     transactions: &[Transaction],
     serial: &ExecutedBlock,
@@ -443,31 +448,35 @@ fn differs(
             return Some(Difference::of_receipt(index, *tx.tx_hash(), field, reason));
         }
     }
-    let field = match () {
-        () if serial.receipts.len() != engine.receipts.len() => "receipts",
-        () if serial.gas_used != engine.gas_used => "gasUsed",
-        () if serial.blob_gas_used != engine.blob_gas_used => "blobGasUsed",
-        () if serial.requests != engine.requests => "requestsHash",
-        () => "stateDiff",
+    let field = if serial.receipts.len() != engine.receipts.len() {
+        "receipts"
+    } else if serial.gas_used != engine.gas_used {
+        "gasUsed"
+    } else if serial.blob_gas_used != engine.blob_gas_used {
+        "blobGasUsed"
+    } else if serial.requests != engine.requests {
+        "requestsHash"
+    } else {
+        "stateDiff"
     };
     Some(Difference::of_block(field, "the engine's is not the serial loop's".to_owned()))
 }
 
 fn receipt_differs(expected: &Receipt, got: &Receipt) -> Option<(&'static str, String)> {
-    let says = |got: &dyn std::fmt::Debug, expected: &dyn std::fmt::Debug| {
+    let describe = |got: &dyn std::fmt::Debug, expected: &dyn std::fmt::Debug| {
         format!("the engine has {got:?}, the serial loop {expected:?}")
     };
     if expected.status != got.status {
-        return Some(("status", says(&got.status, &expected.status)));
+        return Some(("status", describe(&got.status, &expected.status)));
     }
     if expected.cumulative_gas_used != got.cumulative_gas_used {
-        let gas = says(&got.cumulative_gas_used, &expected.cumulative_gas_used);
+        let gas = describe(&got.cumulative_gas_used, &expected.cumulative_gas_used);
         return Some(("cumulativeGasUsed", gas));
     }
-    (expected.logs != got.logs).then(|| ("logs", says(&got.logs, &expected.logs)))
+    (expected.logs != got.logs).then(|| ("logs", describe(&got.logs, &expected.logs)))
 }
 
-/// Wall seconds that something took.
+/// Calls `run`, and returns the elapsed wall-clock seconds and its result.
 fn measure_seconds<T>(run: impl FnOnce() -> T) -> (f64, T) {
     let now = || {
         let time = clock_gettime(ClockId::CLOCK_MONOTONIC).expect("the clock exists");

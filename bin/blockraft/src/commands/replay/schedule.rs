@@ -1,4 +1,5 @@
-//! Extends a chain's schedule by the hard forks that the upstream has activated since this release.
+//! Extends a chain's hardfork schedule with the hardforks that the upstream has activated since
+//! this release.
 
 use crate::system::output;
 use alloy_eips::eip7840::BlobParams;
@@ -11,23 +12,23 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use std::ops::RangeInclusive;
 
-// A new hard fork must be detected as Amsterdam is, here and for the last block of a pack.
+// A new hardfork must be detected as Amsterdam is, here and for the last block of a pack.
 const _: () = Hardfork::Amsterdam.assert_newest();
 
-/// Copies the forks that an earlier run has detected, and that `config` lacks, from the pack's
-/// config.
-pub(super) fn keep_detected_forks(config: &mut ChainConfig, kept: &ChainConfig) {
-    for fork in later_forks() {
-        let start = fork.start(config).or_else(|| fork.start(kept));
-        fork.set_start(config, start);
+/// Copies hardforks that an earlier run detected from the pack's saved configuration into `config`,
+/// where it lacks them.
+pub(super) fn keep_detected_forks(config: &mut ChainConfig, saved: &ChainConfig) {
+    for hardfork in later_forks() {
+        let start = hardfork.start(config).or_else(|| hardfork.start(saved));
+        hardfork.set_start(config, start);
     }
-    for (name, params) in &kept.blob_schedule {
+    for (name, params) in &saved.blob_schedule {
         config.blob_schedule.entry(name.clone()).or_insert(*params);
     }
 }
 
-/// Adds the forks that the headers of these blocks and the upstream's `eth_config` show, and that
-/// `config` lacks.
+/// Adds missing hardforks to `config`, as detected from the headers of `blocks` and the upstream's
+/// `eth_config`.
 pub(super) async fn add_upstream_forks(
     config: &mut ChainConfig,
     upstream: &Upstream,
@@ -41,8 +42,8 @@ pub(super) async fn add_upstream_forks(
     let mut new_amsterdam_time = None;
     if is_amsterdam(&last) && config.osaka_time.is_some() {
         let first = first_amsterdam_time(upstream, blocks, time).await?;
-        new_amsterdam_time =
-            Some(first).filter(|first| config.amsterdam_time.is_none_or(|at| *first < at));
+        new_amsterdam_time = Some(first)
+            .filter(|first| config.amsterdam_time.is_none_or(|activation| *first < activation));
     }
     if let Some(time) = new_amsterdam_time {
         output::progress(&format!(
@@ -50,37 +51,39 @@ pub(super) async fn add_upstream_forks(
         ));
         config.amsterdam_time = Some(time);
     }
-    if let (Some(since), Some(blobs)) = (rules.activation_time, rules.blobs) {
-        add_blob_schedule(config, (since, time), blobs);
+    if let Some(since) = rules.activation_time
+        && let Some(blobs) = rules.blobs
+    {
+        add_blob_schedule(config, since, time, blobs);
     }
     Ok(())
 }
 
 /// Makes `blobs` the blob schedule at `time`. The upstream has used it since `since`.
-fn add_blob_schedule(config: &mut ChainConfig, (since, time): (u64, u64), blobs: BlobParams) {
+fn add_blob_schedule(config: &mut ChainConfig, since: u64, time: u64, blobs: BlobParams) {
     let schedule = config.blob_schedule_blob_params();
     let scheduled = schedule.active_scheduled_params_at_timestamp(time);
     let limits =
         |blobs: &BlobParams| (blobs.target_blob_count, blobs.max_blob_count, blobs.update_fraction);
-    let name = if config.amsterdam_time.is_some_and(|at| at <= time) {
+    let name = if config.amsterdam_time.is_some_and(|activation| activation <= time) {
         Some(Hardfork::Amsterdam.name())
-    } else if config.bpo2_time.is_some_and(|at| at < since)
+    } else if config.bpo2_time.is_some_and(|activation| activation < since)
         && scheduled.is_some_and(|scheduled| limits(scheduled) != limits(&blobs))
     {
-        let is_free = |fork: &Hardfork| {
-            fork.kind() == HardforkKind::BlobLimits && fork.start(config).is_none()
+        let is_free = |hardfork: &Hardfork| {
+            hardfork.kind() == HardforkKind::BlobLimits && hardfork.start(config).is_none()
         };
         let free = later_forks().find(is_free);
-        free.inspect(|fork| fork.set_start(config, Some(since))).map(Hardfork::name)
+        free.inspect(|hardfork| hardfork.set_start(config, Some(since))).map(Hardfork::name)
     } else {
         None
     };
     config.blob_schedule.extend(name.map(|name| (name.to_owned(), blobs)));
 }
 
-/// Returns the forks that a built-in schedule may lack.
+/// Returns the hardforks after mainnet's latest known one, which a built-in schedule may lack.
 fn later_forks() -> impl Iterator<Item = Hardfork> {
-    Hardfork::all().filter(|fork| *fork > Hardfork::MAINNET)
+    Hardfork::all().filter(|hardfork| *hardfork > Hardfork::MAINNET)
 }
 
 /// Returns the time of the first of these blocks that has Amsterdam's header fields. The last
@@ -93,9 +96,12 @@ async fn first_amsterdam_time(
     let (mut low, mut high) = blocks.into_inner();
     while low < high {
         let middle = low + (high - low) / 2;
-        match header(upstream, middle).await? {
-            (at, block) if is_amsterdam(&block) => (high, time) = (middle, at),
-            _ => low = middle + 1,
+        let (middle_time, block) = header(upstream, middle).await?;
+        if is_amsterdam(&block) {
+            high = middle;
+            time = middle_time;
+        } else {
+            low = middle + 1;
         }
     }
     Ok(time)
@@ -121,18 +127,20 @@ mod tests {
     fn new_blob_schedule_activates_at_its_timestamp_and_is_retained() {
         let mainnet = chain::known(chain::MAINNET).unwrap();
         let mut config = mainnet.clone();
-        let times = (1_800_000_000, 1_800_000_012);
-        add_blob_schedule(&mut config, times, BlobParams::bpo2());
+        let since = 1_800_000_000;
+        let block_time = 1_800_000_012;
+        add_blob_schedule(&mut config, since, block_time, BlobParams::bpo2());
         assert_eq!(config, mainnet);
         add_blob_schedule(
             &mut config,
-            times,
+            since,
+            block_time,
             BlobParams { max_blob_count: 32, ..BlobParams::bpo2() },
         );
         let mut later = mainnet;
         keep_detected_forks(&mut later, &config);
         let spec = chain::spec(later).unwrap();
         let max = |time| spec.blob_params(time).unwrap().max_blob_count;
-        assert_eq!([times.0 - 1, times.0].map(max), [21, 32]);
+        assert_eq!([since - 1, since].map(max), [21, 32]);
     }
 }

@@ -4,7 +4,7 @@
 use super::report::{BlockReport, Speed, Stages, Status, Total};
 use crate::system::output;
 
-/// The heading and the width of each column before the shares.
+/// The heading and the width of each column, except the last one with the executors' shares.
 const COLUMNS: [(&str, usize); 10] = [
     ("block", 8),
     ("txs", 6),
@@ -18,7 +18,7 @@ const COLUMNS: [(&str, usize); 10] = [
     ("rerun", 5),
 ];
 
-/// Returns the line of headings.
+/// Formats the table's column headings.
 pub(super) fn headings() -> String {
     line(COLUMNS.map(|(heading, _)| heading.to_owned()), "shares")
 }

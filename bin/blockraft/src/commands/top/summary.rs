@@ -1,8 +1,8 @@
-//! The headline of `blockraft top`: the cluster's health, in the words of the live page.
+//! The headline of `blockraft top`: the cluster's health, worded as on the node's web page.
 
 use blockraft_api::{ClusterReport, MemberReport};
 
-/// Log entries that a member lacks in ordinary work.
+/// Maximum number of log entries by which a member may lag and still count as in sync.
 const LAG_NEAR: u64 = 64;
 const AWAITING_ELECTION: &str = "Reads continue; writes wait for an election.";
 
@@ -18,7 +18,7 @@ pub(super) enum Health {
 pub(super) struct Summary {
     pub(super) health: Health,
     pub(super) headline: String,
-    /// The consequence for clients; may be empty.
+    /// What the cluster's health means for clients; may be empty.
     pub(super) detail: String,
 }
 
@@ -34,7 +34,7 @@ impl Summary {
         let voter_count = voters.clone().count();
         let reachable = voters.filter(|member| member.node.is_some()).count();
         let majority = voter_count / 2 + 1;
-        let Some(spare) = reachable.checked_sub(majority) else {
+        let Some(spare_voters) = reachable.checked_sub(majority) else {
             let verb = if reachable == 1 { "is" } else { "are" };
             return Self::new(
                 Failing,
@@ -62,28 +62,32 @@ impl Summary {
         if let Some(fault) = follow.and_then(|follow| follow.fault.as_ref()) {
             return Self::new(Failing, "The cluster does not keep up with its upstream.", fault);
         }
-        let leads = format!("Node {leader} is the leader.");
-        let tolerance = match spare {
+        let leader_sentence = format!("Node {leader} is the leader.");
+        let tolerance = match spare_voters {
             0 => "One more failure stops writes.".to_owned(),
             1 => "Writes survive 1 failure.".to_owned(),
             count => format!("Writes survive {count} failures."),
         };
         if let Some(subject) = subject(members, |member| member.node.is_none()) {
-            let detail = format!("{tolerance} {leads}");
+            let detail = format!("{tolerance} {leader_sentence}");
             return Self::new(Degraded, format!("{subject} unreachable."), &detail);
         }
         if let Some(subject) = subject(members, |member| member.lag > Some(LAG_NEAR)) {
-            return Self::new(Degraded, format!("{subject} catching up."), &leads);
+            return Self::new(Degraded, format!("{subject} catching up."), &leader_sentence);
         }
         if let Some(follow) = follow {
             let health = if follow.upstream_up { Healthy } else { Failing };
-            return Self::new(health, format!("The cluster {follow}."), &leads);
+            return Self::new(health, format!("The cluster {follow}."), &leader_sentence);
         }
         match members.len() {
             1 => Self::new(Healthy, "The node is running.", ""),
             count => {
                 let headline = format!("All {count} members are in sync.");
-                let detail = if spare > 0 { format!("{leads} {tolerance}") } else { leads };
+                let detail = if spare_voters > 0 {
+                    format!("{leader_sentence} {tolerance}")
+                } else {
+                    leader_sentence
+                };
                 Self::new(Healthy, headline, &detail)
             }
         }

@@ -1,4 +1,4 @@
-//! The picture of `blockraft top`.
+//! Draws the dashboard of `blockraft top`.
 
 use super::{
     WatchState,
@@ -20,7 +20,7 @@ const WINDOW_MS: u64 = 60_000;
 /// The window over which rates are averaged, in milliseconds.
 const RATE_WINDOW_MS: u64 = 5_000;
 
-/// Stages in their order, with their names.
+/// The transaction pipeline's stages in order: each one's key in a node's report, and its label.
 const STAGES: [(&str, &str); 8] = [
     ("gateway", "Accept"),
     ("pool", "Wait"),
@@ -32,8 +32,8 @@ const STAGES: [(&str, &str); 8] = [
     ("apply", "Apply"),
 ];
 
-pub(super) fn draw(frame: &mut Frame<'_>, watched: &WatchState) {
-    let members = watched.report.members.len() as u16;
+pub(super) fn draw(frame: &mut Frame<'_>, state: &WatchState) {
+    let members = state.report.members.len() as u16;
     let areas = Layout::vertical([
         Constraint::Length(3),
         Constraint::Length(members + 1),
@@ -44,13 +44,13 @@ pub(super) fn draw(frame: &mut Frame<'_>, watched: &WatchState) {
     let [head, list, legend, timeline, rest] = areas.areas(frame.area());
     let [stages, blocks] =
         Layout::horizontal([Constraint::Length(29), Constraint::Min(0)]).areas(rest);
-    draw_heading(frame, watched, head);
-    frame.render_widget(member_table(&watched.report), list);
+    draw_heading(frame, state, head);
+    frame.render_widget(member_table(&state.report), list);
     let helped = "helped: transactions executed and senders recovered for other members";
     frame.render_widget(Line::from(helped.dim()), legend);
-    draw_timeline(frame, watched, timeline);
-    frame.render_widget(stage_table(&watched.report), stages);
-    frame.render_widget(events(watched, blocks), blocks);
+    draw_timeline(frame, state, timeline);
+    frame.render_widget(stage_table(&state.report), stages);
+    frame.render_widget(events(state, blocks), blocks);
 }
 
 /// Returns a member's colour. Green, yellow and red are reserved for health.
@@ -66,11 +66,13 @@ fn colour(id: Option<NodeId>) -> Color {
     id.map_or(Color::Reset, |id| COLOURS[id.saturating_sub(1) as usize % COLOURS.len()])
 }
 
-fn draw_heading(frame: &mut Frame<'_>, watched: &WatchState, area: Rect) {
+fn draw_heading(frame: &mut Frame<'_>, state: &WatchState, area: Rect) {
     const KEY_HINT: &str = " q quits";
-    let WatchState { report, blocks, lost, .. } = watched;
-    let summary = match lost {
-        Some(lost) => Summary::new(Health::Failing, "Looking for a reachable member.", lost),
+    let WatchState { report, blocks, lost: poll_error, .. } = state;
+    let summary = match poll_error {
+        Some(poll_error) => {
+            Summary::new(Health::Failing, "Looking for a reachable member.", poll_error)
+        }
         None => Summary::of(report),
     };
     let style = match summary.health {
@@ -132,15 +134,16 @@ fn member_table(report: &ClusterReport) -> Table<'static> {
         .header(Row::new(titles).dim())
 }
 
-/// A bar for each moment of the last minute. One without a block is empty, so that a gap is seen.
-fn draw_timeline(frame: &mut Frame<'_>, watched: &WatchState, area: Rect) {
+/// Draws the last minute's blocks as a bar chart. An interval without a block has no bar, so that
+/// gaps are visible.
+fn draw_timeline(frame: &mut Frame<'_>, state: &WatchState, area: Rect) {
     let width = u64::from(area.width.max(1));
-    let start = watched.report.unix_ms.saturating_sub(WINDOW_MS);
+    let start = state.report.unix_ms.saturating_sub(WINDOW_MS);
     let mut bars: Vec<(u64, Option<NodeId>)> = vec![(0, None); width as usize];
-    for block in &watched.blocks {
+    for block in &state.blocks {
         let Some(since) = block.applied_unix_ms.checked_sub(start) else { continue };
         if let Some((height, builder)) = bars.get_mut((since * width / WINDOW_MS) as usize) {
-            // An empty block is seen, too.
+            // Add one, so that an empty block is visible too.
             *height += 1 + 8 * block.transaction_count;
             *builder = block.builder_id;
         }
@@ -149,9 +152,9 @@ fn draw_timeline(frame: &mut Frame<'_>, watched: &WatchState, area: Rect) {
         let height = (*height > 0).then_some(*height);
         SparklineBar::from(height).style(Style::from(colour(*builder)))
     };
-    let [picture, caption] =
+    let [chart, caption] =
         Layout::vertical([Constraint::Length(4), Constraint::Length(2)]).areas(area);
-    frame.render_widget(Sparkline::default().data(bars.iter().map(bar)), picture);
+    frame.render_widget(Sparkline::default().data(bars.iter().map(bar)), chart);
     frame.render_widget(Line::from("blocks of the last minute".dim()), caption);
 }
 
@@ -173,10 +176,10 @@ fn stage_table(report: &ClusterReport) -> Table<'static> {
     Table::new(STAGES.iter().map(row), [10, 7, 7]).header(Row::new(titles).dim())
 }
 
-/// Changes of the leader, then the latest blocks.
-fn events(watched: &WatchState, area: Rect) -> Paragraph<'static> {
+/// Returns the panel that lists recent leader changes, followed by the latest blocks.
+fn events(state: &WatchState, area: Rect) -> Paragraph<'static> {
     let mut lines = Vec::new();
-    for election in watched.report.elections.iter().rev().take(3) {
+    for election in state.report.elections.iter().rev().take(3) {
         let Some(from) = election.from else { continue };
         let gap = match election.block_gap_ms {
             Some(gap) => format!("{} without blocks", span(gap * 1000)),
@@ -188,9 +191,9 @@ fn events(watched: &WatchState, area: Rect) -> Paragraph<'static> {
     if !lines.is_empty() {
         lines.push(Line::default());
     }
-    let room = usize::from(area.height).saturating_sub(lines.len());
-    let blocks = watched.blocks.iter().rev().flat_map(|block| block_lines(block, area.width));
-    lines.extend(blocks.take(room));
+    let free_rows = usize::from(area.height).saturating_sub(lines.len());
+    let blocks = state.blocks.iter().rev().flat_map(|block| block_lines(block, area.width));
+    lines.extend(blocks.take(free_rows));
     Paragraph::new(lines)
 }
 
@@ -205,7 +208,9 @@ fn block_lines(block: &BlockReport, width: u16) -> Vec<Line<'static>> {
         let text = format!("{}:{} ", part.node_id, part.transaction_count);
         spans.push(Span::styled(text, colour(Some(part.node_id))));
     }
-    if let (1, Some(builder)) = (spans.len(), block.builder_id) {
+    if spans.len() == 1
+        && let Some(builder) = block.builder_id
+    {
         spans.push(Span::styled(format!("node {builder}"), colour(Some(builder))));
     }
     let indent = Span::raw(" ".repeat(spans[0].width()));
@@ -236,7 +241,7 @@ fn abbreviate(value: u64) -> String {
     }
 }
 
-/// A duration in microseconds.
+/// Formats a duration given in microseconds, in a suitable unit.
 fn span(us: u64) -> String {
     match us {
         0..1_000 => format!("{us} µs"),

@@ -1,4 +1,5 @@
-//! The suites' blocks into a data directory: the same head and the same refusals as in memory.
+//! Checks that importing the suites' blocks into a data directory gives the same head and the same
+//! rejections as importing them in memory.
 
 use super::{BlockTest, TestBlock, genesis_of};
 use alloy_primitives::B256;
@@ -8,7 +9,7 @@ use blockraft_storage::{Identity, Store};
 use blockraft_test_support::packs;
 use std::{collections::BTreeMap, path::Path};
 
-/// The sample of tests: the interval, and the first one.
+/// One in every `STEP` tests is run, starting at index `SEED`.
 const STEP: usize = 19;
 const SEED: usize = 4;
 
@@ -29,7 +30,7 @@ fn on_disk_and_in_memory_block_test_runners_choose_the_same_canonical_chain() {
     assert!(count > 40, "only {count} tests were run");
 }
 
-/// All block tests of the older suite, by name.
+/// Returns all blockchain tests of the `ethereum/tests` suite, by name.
 fn block_tests() -> Option<BTreeMap<String, BlockTest>> {
     let is_test = |name: &str| name.contains("/BlockchainTests/") && name.ends_with(".json");
     let files = packs::files("ethereum-tests.tar.zst", is_test)?;
@@ -37,13 +38,13 @@ fn block_tests() -> Option<BTreeMap<String, BlockTest>> {
     Some(files.filter_map(parse).flatten().collect())
 }
 
-/// Whether a block does not follow the one before it in the file.
+/// Returns whether two blocks of the test have the same parent.
 fn has_branches(test: &BlockTest) -> bool {
     let parent = |block: &TestBlock| {
-        let mut at = block.rlp.as_ref();
-        alloy_rlp::Header::decode(&mut at).ok()?;
-        alloy_rlp::Header::decode(&mut at).ok()?;
-        <B256 as alloy_rlp::Decodable>::decode(&mut at).ok()
+        let mut rlp = block.rlp.as_ref();
+        alloy_rlp::Header::decode(&mut rlp).ok()?;
+        alloy_rlp::Header::decode(&mut rlp).ok()?;
+        <B256 as alloy_rlp::Decodable>::decode(&mut rlp).ok()
     };
     let parents: Vec<B256> = test.blocks.iter().filter_map(parent).collect();
     let mut unique = parents.clone();

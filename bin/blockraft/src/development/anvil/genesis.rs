@@ -1,39 +1,39 @@
-//! Block 0 of `blockraft anvil`, from its flags and the file of `--init`.
+//! Builds the genesis of `blockraft anvil` from its flags and the file of `--init`.
 
 use crate::{
     accounts::DevAccount,
     cli::{AnvilArgs, ChainArgs},
     commands::init,
-    development::fork::Fork,
+    development::{fork::Fork, hardforks::set_forks},
     system::text_file,
 };
-use alloy_genesis::{ChainConfig, Genesis};
+use alloy_genesis::Genesis;
 use alloy_primitives::{Address, B256, U64, U256, address};
 use alloy_signer_local::PrivateKeySigner;
 use anyhow::Context;
 use blockraft_primitives::{
-    AnvilOptions, ClusterGenesis, ClusterOptions, Dialect, Hardfork, HardforkKind, decode_text,
-    fork_keys,
+    AnvilOptions, ClusterGenesis, ClusterOptions, Dialect, Hardfork, decode_text, fork_keys,
 };
 use blockraft_rpc::IndexedState;
 use serde::Deserialize;
 use serde_json::value::{RawValue, to_raw_value};
 use std::{collections::BTreeMap, fs, path::Path, time::SystemTime};
 
-/// anvil's defaults where they are not those of `dev`.
+/// anvil's default chain id, which differs from that of `dev`.
 const CHAIN_ID: u64 = 31337;
+/// anvil's default block gas limit, which differs from that of `dev`.
 const GAS_LIMIT: u64 = 30_000_000;
-/// Gas of a block with `--disable-block-gas-limit`: the largest integer that is exact in
+/// The block gas limit with `--disable-block-gas-limit`: the largest integer that is exact in
 /// JavaScript.
 const GAS_LIMIT_DISABLED: u64 = (1 << 53) - 1;
 const CREATE2_DEPLOYER: Address = address!("4e59b44847b379578588920ca78fbf26c0b4956c");
 
-/// A JSON object whose values keep their text: a balance may be too long for a number of
-/// `serde_json`.
+/// A JSON object with unparsed values, because a balance may be too large for a `serde_json`
+/// number.
 type Object = BTreeMap<String, Box<RawValue>>;
 
-/// Returns the genesis. It has the time of block 0 in the `saved` state, so that the saved blocks
-/// keep their hashes.
+/// Builds the genesis that the flags describe. It takes its timestamp from the `saved` state, if
+/// any, so that the saved blocks keep their hashes.
 pub(super) async fn build_on(
     args: &AnvilArgs,
     accounts: &[DevAccount],
@@ -59,7 +59,9 @@ pub(super) async fn build_on(
     genesis.timestamp =
         saved.and_then(IndexedState::genesis_timestamp).unwrap_or(genesis.timestamp);
     genesis.number = args.number.or(genesis.number);
-    if let (Some(newest), None) = (args.hardfork.0, &args.init) {
+    if let Some(newest) = args.hardfork.0
+        && args.init.is_none()
+    {
         // Earlier releases gave Amsterdam the limits of Osaka. Their chains keep them, because the
         // blob prices in receipts are derived from the limits.
         let has_earlier_limits = saved
@@ -88,11 +90,15 @@ pub(super) async fn build_on(
         set_forks(&mut genesis.config, newest);
     }
     let extra = &mut genesis.config.extra_fields;
-    let own: ClusterOptions = extra.get_deserialized("blockraft").transpose()?.unwrap_or_default();
-    let mut options =
-        ClusterOptions { gas_limit: gas_limit.or(own.gas_limit), ..options(args, own) };
+    let file_options: ClusterOptions =
+        extra.get_deserialized("blockraft").transpose()?.unwrap_or_default();
+    let mut options = ClusterOptions {
+        gas_limit: gas_limit.or(file_options.gas_limit),
+        ..options(args, file_options)
+    };
     options.fork = fork.map(Fork::forked_block);
-    if let (Some(_), Dialect::Anvil(anvil)) = (fork, &mut options.dialect)
+    if fork.is_some()
+        && let Dialect::Anvil(anvil) = &mut options.dialect
         && anvil.slots_in_an_epoch == AnvilOptions::default().slots_in_an_epoch
     {
         anvil.slots_in_an_epoch = 0;
@@ -101,7 +107,7 @@ pub(super) async fn build_on(
     Ok(ClusterGenesis::new(genesis)?)
 }
 
-/// The genesis of `dev` with anvil's chain id and gas limit.
+/// Returns the genesis of `dev` with anvil's chain id and gas limit.
 fn built_in() -> anyhow::Result<Genesis> {
     let chain = ChainArgs { chain_id: Some(CHAIN_ID), ..ChainArgs::default() };
     let genesis = init::development_genesis(&chain, &[], None)?.to_genesis();
@@ -109,7 +115,7 @@ fn built_in() -> anyhow::Result<Genesis> {
 }
 
 /// Returns the options of a genesis file, overridden by the flags.
-fn options(args: &AnvilArgs, own: ClusterOptions) -> ClusterOptions {
+fn options(args: &AnvilArgs, file_options: ClusterOptions) -> ClusterOptions {
     let interval_ms = args.block_time.map_or(0, |time| time.0);
     let code_size_limit =
         args.code_size_limit.or_else(|| args.disable_code_size_limit.then_some(u32::MAX));
@@ -121,17 +127,22 @@ fn options(args: &AnvilArgs, own: ClusterOptions) -> ClusterOptions {
             price_has_tip: !args.disable_min_priority_fee,
         }),
         block_time_ms: if args.mixed_mining { 0 } else { interval_ms },
-        empty_block_time_ms: if args.mixed_mining { interval_ms } else { own.empty_block_time_ms },
+        empty_block_time_ms: if args.mixed_mining {
+            interval_ms
+        } else {
+            file_options.empty_block_time_ms
+        },
         tx_gas_cap: args.enable_tx_gas_limit,
-        code_size_limit: code_size_limit.map(u64::from).or(own.code_size_limit),
-        // A small state is written sooner in one piece.
+        code_size_limit: code_size_limit.map(u64::from).or(file_options.code_size_limit),
+        // A small state is written faster to a single shard.
         shards: 1,
-        ..own
+        ..file_options
     }
 }
 
-/// Reads the file of `--init` over the built-in genesis. As on anvil, no key is required,
-/// and the rules are the newest: the file's forks count only if they reach these.
+/// Reads the file of `--init`, with defaults from the built-in genesis. As on anvil, every key is
+/// optional and the latest hardfork applies: the file's hardfork schedule is used only if it
+/// includes that hardfork.
 fn read(path: &Path, built_in: Genesis) -> anyhow::Result<Genesis> {
     let bytes = fs::read(path).context("cannot read the genesis file")?;
     let mut file: Object =
@@ -153,8 +164,7 @@ fn read(path: &Path, built_in: Genesis) -> anyhow::Result<Genesis> {
     insert_default(&mut config, "chainId", CHAIN_ID)?;
     insert_default(&mut file, "gasLimit", GAS_LIMIT)?;
     file.insert("config".to_owned(), to_raw_value(&config)?);
-    // Only a development chain may begin above block 0, and the file does not say yet that it is
-    // one.
+    // Only a development chain may begin above block 0, and the file is not marked as one yet.
     let number =
         take(&mut file, "number").map(|raw| serde_json::from_str::<Option<U64>>(raw.get()));
     let number =
@@ -195,7 +205,7 @@ pub(super) fn accounts_with_keys(
     Ok(accounts)
 }
 
-/// Removes a key, in any letter case.
+/// Removes a key from a JSON object, ignoring case, and returns its value.
 fn take(object: &mut Object, key: &str) -> Option<Box<RawValue>> {
     let found = object.keys().find(|found| found.eq_ignore_ascii_case(key))?.clone();
     object.remove(&found)
@@ -211,27 +221,6 @@ fn insert_default(object: &mut Object, key: &str, value: u64) -> serde_json::Res
         object.insert(key.to_owned(), to_raw_value(&value)?);
     }
     Ok(())
-}
-
-/// Activates the forks up to `newest` from block 0, and no later one. Those that change only the
-/// number of blobs count as Osaka.
-pub(crate) fn set_forks(config: &mut ChainConfig, newest: Hardfork) {
-    let is_merged = Hardfork::Paris <= newest;
-    *config = ChainConfig {
-        terminal_total_difficulty: is_merged.then_some(U256::ZERO),
-        terminal_total_difficulty_passed: is_merged,
-        chain_id: config.chain_id,
-        blob_schedule: std::mem::take(&mut config.blob_schedule),
-        deposit_contract_address: config.deposit_contract_address,
-        extra_fields: std::mem::take(&mut config.extra_fields),
-        ..ChainConfig::default()
-    };
-    for fork in Hardfork::all().filter(|fork| *fork <= newest) {
-        match fork.kind() {
-            HardforkKind::Rules | HardforkKind::DifficultyBomb => fork.set_start(config, Some(0)),
-            HardforkKind::StateChange | HardforkKind::BlobLimits => {}
-        }
-    }
 }
 
 #[expect(clippy::disallowed_methods, reason = "a chain for tests begins now")]

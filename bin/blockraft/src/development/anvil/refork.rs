@@ -1,5 +1,5 @@
-//! The chains that a reset of `blockraft anvil` can change to: the same flags, on another fork or
-//! on none.
+//! Opens the chain that `blockraft anvil` switches to on a reset. It has the same flags, and forks
+//! another block or is not a fork.
 
 use super::genesis;
 use crate::{
@@ -27,7 +27,8 @@ impl Opener {
         let urls = vec![url];
         check_not_own(&urls, self.address)?;
         let mut options = self.args.fork.upstream.options();
-        // Headers hold the key of the flags' provider, and a request could name any host.
+        // The headers contain the API key for the provider of `--fork-url`, and a request could
+        // name any host.
         options.headers.clear();
         Ok(Arc::new(Upstream::new(urls, options)?))
     }
@@ -35,16 +36,16 @@ impl Opener {
     async fn chain(
         &self,
         target: Option<ForkTarget>,
-        present: Option<Base>,
+        current_backend: Option<Base>,
     ) -> anyhow::Result<(String, Option<Base>)> {
         let mut fork = None;
         if let Some(ForkTarget { url, number }) = target {
-            let is_named = |upstream: &Arc<Upstream>| {
+            let matches_url = |upstream: &Arc<Upstream>| {
                 url.as_ref().is_none_or(|url| {
                     url.parse().is_ok_and(|url| upstream.urls().any(|known| *known == url))
                 })
             };
-            let upstream = match present.map(|base| base.upstream()).filter(is_named) {
+            let upstream = match current_backend.map(|base| base.upstream()).filter(matches_url) {
                 Some(upstream) => upstream,
                 None => {
                     self.connect(&url.context("this chain is no fork yet: give `jsonRpcUrl`")?)?
@@ -65,9 +66,9 @@ impl ForkOpener for Opener {
     async fn open(
         &self,
         target: Option<ForkTarget>,
-        present: Option<Base>,
+        current_backend: Option<Base>,
     ) -> Result<(String, Option<Base>), BackendError> {
-        self.chain(target, present).await.map_err(Into::into)
+        self.chain(target, current_backend).await.map_err(Into::into)
     }
 
     fn upstream(&self, url: &str) -> Result<Arc<Upstream>, BackendError> {

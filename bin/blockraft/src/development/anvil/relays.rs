@@ -1,4 +1,5 @@
-//! Further ways to the RPC port: the other addresses of `--host`, and the Unix socket of `--ipc`.
+//! Additional listeners that relay to the RPC port: the second and later addresses of `--host`, and
+//! the Unix socket of `--ipc`.
 
 use anyhow::Context;
 use blockraft_primitives::limits::DEVELOPMENT_MESSAGE_BYTES_MAX;
@@ -19,28 +20,28 @@ use tokio::{
 };
 use tokio_util::compat::TokioAsyncReadCompatExt;
 
-/// Pause after a connection could not be accepted, as when files have run out.
+/// The delay after a failed `accept`, for example when file descriptors are exhausted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Serves a listener for as long as it is polled.
+/// A future that serves an additional listener for as long as it is polled.
 pub(super) type Relay = BoxFuture<'static, Infallible>;
 
 /// Listens at another address, and passes its connections to the RPC port.
-pub(super) async fn tcp(host: IpAddr, port: SocketAddr) -> anyhow::Result<Relay> {
-    let address = SocketAddr::new(host, port.port());
+pub(super) async fn tcp(host: IpAddr, rpc_addr: SocketAddr) -> anyhow::Result<Relay> {
+    let address = SocketAddr::new(host, rpc_addr.port());
     let listener = TcpListener::bind(address).await;
     let listener = listener.with_context(|| format!("cannot listen on {address}"))?;
     let accepted = futures::stream::poll_fn(move |cx| listener.poll_accept(cx).map(Some));
     Ok(Box::pin(serve(accepted, move |(mut client, _): (TcpStream, _)| async move {
         client.set_nodelay(true)?;
-        tokio::io::copy_bidirectional(&mut client, &mut connect(port).await?).await?;
+        tokio::io::copy_bidirectional(&mut client, &mut connect(rpc_addr).await?).await?;
         Ok(())
     })))
 }
 
 /// Listens at a Unix socket, and passes the messages of each connection through a WebSocket of the
 /// RPC port.
-pub(super) fn ipc(path: &Path, port: SocketAddr) -> anyhow::Result<Relay> {
+pub(super) fn ipc(path: &Path, rpc_addr: SocketAddr) -> anyhow::Result<Relay> {
     let is_socket = fs::metadata(path).is_ok_and(|found| found.file_type().is_socket());
     if is_socket && std::os::unix::net::UnixStream::connect(path).is_err() {
         // Remove the socket that a killed process left. If that fails, binding reports the error.
@@ -49,18 +50,18 @@ pub(super) fn ipc(path: &Path, port: SocketAddr) -> anyhow::Result<Relay> {
     let listener = UnixListener::bind(path);
     let listener = listener.with_context(|| format!("cannot listen on {}", path.display()))?;
     let accepted = futures::stream::poll_fn(move |cx| listener.poll_accept(cx).map(Some));
-    Ok(Box::pin(serve(accepted, move |(client, _)| pass_messages(client, port))))
+    Ok(Box::pin(serve(accepted, move |(client, _)| pass_messages(client, rpc_addr))))
 }
 
 async fn serve<C, F: Future<Output = anyhow::Result<()>>>(
     mut accepted: impl futures::Stream<Item = io::Result<C>> + Unpin,
-    pass: impl Fn(C) -> F,
+    relay: impl Fn(C) -> F,
 ) -> Infallible {
     let mut connections = FuturesUnordered::new();
     loop {
         tokio::select! {
             Some(client) = accepted.next() => match client {
-                Ok(client) => connections.push(pass(client)),
+                Ok(client) => connections.push(relay(client)),
                 Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
             },
             Some(ended) = connections.next() => if let Err(error) = ended {
@@ -70,15 +71,16 @@ async fn serve<C, F: Future<Output = anyhow::Result<()>>>(
     }
 }
 
-async fn connect(port: SocketAddr) -> io::Result<TcpStream> {
-    let stream = TcpStream::connect(port).await?;
+async fn connect(rpc_addr: SocketAddr) -> io::Result<TcpStream> {
+    let stream = TcpStream::connect(rpc_addr).await?;
     stream.set_nodelay(true)?;
     Ok(stream)
 }
 
-/// Requests are JSON values one after another; each response is a line.
-async fn pass_messages(client: UnixStream, port: SocketAddr) -> anyhow::Result<()> {
-    let mut handshake = Client::new(connect(port).await?.compat(), "localhost", "/");
+/// Relays an IPC client's messages over a WebSocket to the RPC port. Requests are concatenated JSON
+/// values, and each response is a line.
+async fn pass_messages(client: UnixStream, rpc_addr: SocketAddr) -> anyhow::Result<()> {
+    let mut handshake = Client::new(connect(rpc_addr).await?.compat(), "localhost", "/");
     let response = handshake.handshake().await?;
     anyhow::ensure!(
         matches!(response, ServerResponse::Accepted { .. }),
@@ -101,7 +103,7 @@ async fn pass_messages(client: UnixStream, port: SocketAddr) -> anyhow::Result<(
             }
             sender.flush().await?;
         }
-        // A client that has closed its half still waits for responses.
+        // A client that has closed its write half still waits for responses.
         tokio::time::sleep(Duration::from_secs(1)).await;
         anyhow::Ok(())
     };
@@ -115,8 +117,8 @@ async fn pass_messages(client: UnixStream, port: SocketAddr) -> anyhow::Result<(
         anyhow::Ok(())
     };
     tokio::select! {
-        ended = requests => ended,
-        ended = responses => ended,
+        result = requests => result,
+        result = responses => result,
     }
 }
 

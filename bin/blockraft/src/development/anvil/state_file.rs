@@ -1,4 +1,4 @@
-//! The files of `--state`, `--load-state` and `--dump-state`. They are read and written in pieces,
+//! The files of `--state`, `--load-state` and `--dump-state`. They are streamed,
 //! so their size has no limit.
 
 use crate::{
@@ -17,9 +17,10 @@ use std::{
     time::Duration,
 };
 
-/// The name of a state's file in a folder.
+/// The name of the state file if a flag names a folder.
 const STATE_FILE: &str = "state.json";
-/// Attempts of the last save. One fails if a client unwinds blocks meanwhile.
+/// The number of attempts to save the state at shutdown. An attempt fails if a client unwinds
+/// blocks meanwhile.
 const LAST_SAVE_ATTEMPT_COUNT: usize = 3;
 
 /// A state file that has been indexed.
@@ -31,8 +32,10 @@ pub(super) struct StateFile {
 impl StateFile {
     /// Reads the state that the flags name, if any. The file of `--state` need not exist yet.
     pub(super) fn read(args: &AnvilArgs) -> anyhow::Result<Option<Self>> {
-        let own = args.state.as_deref().map(file_of).filter(|path| path.exists());
-        let Some(path) = args.load_state.as_deref().map(file_of).or(own) else { return Ok(None) };
+        let existing_state = args.state.as_deref().map(file_of).filter(|path| path.exists());
+        let Some(path) = args.load_state.as_deref().map(file_of).or(existing_state) else {
+            return Ok(None);
+        };
         let state = File::open(&path).map_err(anyhow::Error::from).and_then(index);
         Ok(Some(Self {
             state: state.with_context(|| format!("cannot load {}", path.display()))?,
@@ -40,7 +43,7 @@ impl StateFile {
         }))
     }
 
-    /// Returns the block of another chain that the state's changes lie on, if it is a fork's.
+    /// Returns the number of the forked upstream block, if the state was saved from a fork.
     pub(super) fn forked_block(&self) -> Option<u64> {
         self.state.forked_block()
     }
@@ -50,26 +53,26 @@ impl StateFile {
         &self.state
     }
 
-    /// Loads the state into the chain. If the chain cannot hold all of it, `target` is moved away
-    /// from this file.
+    /// Loads the state into the chain. If the chain cannot hold all of it, `dump_path` is changed
+    /// so that this file is not overwritten.
     pub(super) async fn load(
         self,
         states: &SavedStates,
-        target: &mut Option<PathBuf>,
+        dump_path: &mut Option<PathBuf>,
     ) -> anyhow::Result<()> {
         let Self { path, state } = self;
-        let is_whole =
+        let is_complete =
             states.load(state).await.with_context(|| format!("cannot load {}", path.display()))?;
         let is_same =
-            |target: &&mut PathBuf| target.canonicalize().ok() == path.canonicalize().ok();
-        if let Some(target) = target.as_mut().filter(is_same).filter(|_| !is_whole) {
-            target.set_extension("blockraft.json");
+            |dump_path: &&mut PathBuf| dump_path.canonicalize().ok() == path.canonicalize().ok();
+        if let Some(dump_path) = dump_path.as_mut().filter(is_same).filter(|_| !is_complete) {
+            dump_path.set_extension("blockraft.json");
             output::progress(&format!(
                 "{} contains history that this node cannot preserve, so it will not be overwritten: the state is saved to {}",
                 path.display(),
-                target.display()
+                dump_path.display()
             ));
-            check_writable(target)?;
+            check_writable(dump_path)?;
         }
         Ok(())
     }
@@ -96,7 +99,7 @@ fn index(mut file: File) -> anyhow::Result<IndexedState> {
     Ok(IndexedState::read(file)?)
 }
 
-/// Returns the bytes that tell a file's encoding, and rewinds it.
+/// Returns the first three bytes of a file, which identify its encoding, and rewinds the file.
 fn first_bytes(file: &mut File) -> io::Result<Vec<u8>> {
     let mut start = Vec::new();
     (&*file).take(3).read_to_end(&mut start)?;
@@ -113,8 +116,8 @@ fn spool(mut stream: impl Read) -> io::Result<File> {
 /// Returns the file that the state is saved to, if any. Fails if it cannot be written, before the
 /// node accepts work.
 pub(super) fn target(args: &AnvilArgs) -> anyhow::Result<Option<PathBuf>> {
-    let target = args.dump_state.as_deref().or(args.state.as_deref()).map(file_of);
-    target.as_deref().map_or(Ok(()), check_writable).map(|()| target)
+    let dump_path = args.dump_state.as_deref().or(args.state.as_deref()).map(file_of);
+    dump_path.as_deref().map_or(Ok(()), check_writable).map(|()| dump_path)
 }
 
 #[expect(clippy::disallowed_methods, reason = "the check writes no content")]
@@ -162,7 +165,7 @@ pub(super) fn keep_saved(
     }
 }
 
-/// Returns the state's file for a path, which may name its folder.
+/// Returns the path of the state file, given either that file or its folder.
 fn file_of(path: &Path) -> PathBuf {
     if path.is_dir() { path.join(STATE_FILE) } else { path.to_owned() }
 }

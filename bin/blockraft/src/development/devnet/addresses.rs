@@ -36,7 +36,7 @@ pub(super) fn bind_cluster_address(
     let bind = |port: u16| {
         let address = SocketAddr::new(args.host, port);
         ensure!(!reserved.contains(&port), "the port is reserved for a node of this devnet");
-        // These fail if the address is that of an upstream, which may be down at the moment.
+        // Refuse an upstream's address, which can be bound while that upstream is down.
         args.follow.options(address)?;
         if args.fork.upstream.has_url() {
             args.fork.connect(Some(address))?;

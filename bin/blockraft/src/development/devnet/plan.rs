@@ -1,4 +1,4 @@
-//! The plan of a devnet, from its flags and its directory, and the files of its nodes.
+//! Derives a devnet's configuration from its flags and its directory, and writes its nodes' files.
 
 use super::addresses;
 use crate::{
@@ -32,7 +32,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Milliseconds between blocks when neither flag nor genesis file says: quick, yet visibly a chain.
+/// The block time in milliseconds if neither a flag nor a genesis file sets one. It is short, but
+/// individual blocks remain visible.
 const BLOCK_TIME_DEFAULT_MS: u64 = 250;
 
 /// The genesis, accounts and nodes of a devnet.
@@ -44,12 +45,13 @@ pub(super) struct Plan {
     pub(super) accounts: Vec<accounts::DevAccount>,
     pub(super) mnemonic: String,
     pub(super) nodes: Vec<PlannedNode>,
-    /// The nodes' `--block-time`. After a take-over, the followed chain's applies without one.
+    /// The nodes' `--block-time`. If it is `None`, the followed chain's block time applies after a
+    /// take-over.
     pub(super) block_time_ms: Option<u64>,
     /// Whether `--block-time` is given for an existing chain, whose settings may override it.
     pub(super) checks_block_time: bool,
     pub(super) run: LastRun,
-    /// The hosts of `--follow`.
+    /// The hosts of the upstreams given with `--follow`.
     pub(super) follows: Vec<String>,
     pub(super) history: History,
     pub(super) blocks: Option<History>,
@@ -58,10 +60,11 @@ pub(super) struct Plan {
     virtual_hosts: Vec<String>,
     /// The banner's line about the forked chain.
     pub(super) fork: Option<String>,
-    /// Settings that hold keys, and so stay out of the nodes' files.
+    /// The nodes' environment variables. They carry the settings that contain secrets, which must
+    /// stay out of the configuration files.
     pub(super) variables: Vec<(&'static str, String)>,
     pub(super) test_key: Option<String>,
-    /// Transactions a second of `--load`.
+    /// The rate of `--load`, in transactions per second.
     pub(super) load: Option<u32>,
     pub(super) exit_with_parent: bool,
 }
@@ -97,30 +100,33 @@ impl Plan {
             output::warning("--follow-lag is ignored without --follow");
         }
         let existing: Vec<_> = devnet_nodes(&root).collect();
-        let first = existing.first().map_or_else(|| root.join("node-1"), |(_, path)| path.clone());
-        let OpenedChain { genesis, mut accounts, mnemonic, mut run } =
-            reopen::open((&root, &first), &args.chain, &args.key, |accounts| {
+        let first_datadir =
+            existing.first().map_or_else(|| root.join("node-1"), |(_, path)| path.clone());
+        let OpenedChain { genesis, mut accounts, mnemonic, run: mut last_run } =
+            reopen::open(&root, &first_datadir, &args.chain, &args.key, |accounts| {
                 new_genesis(args, accounts)
             })?;
         let configured = existing.iter().rfind(|(_, datadir)| config_path(datadir).exists());
         let initial = configured.map(|(id, _)| *id).or(args.nodes);
-        let known = run
+        let recorded_count = last_run
             .node_count
             .filter(|count| *count > 0)
             .or(initial)
             .unwrap_or(DevnetArgs::NODE_COUNT_DEFAULT);
-        run.node_count = Some(known);
-        let own = SocketAddr::new(args.host, args.first_port());
+        last_run.node_count = Some(recorded_count);
+        let local_addr = SocketAddr::new(args.host, args.first_port());
         let chain = LastingFork::of_development(
-            (&args.fork, &args.chain),
+            &args.fork,
+            &args.chain,
             genesis,
             &accounts,
-            (&first, own),
+            &first_datadir,
+            local_addr,
         )
         .await?;
         let fork = chain.summary();
         let genesis = chain.genesis;
-        warn_of_replays(&genesis, own);
+        warn_of_replays(&genesis, local_addr);
         let test_key = args.key.parse()?.and_then(|_| args.key.test_key.clone());
         let mut variables = args.fork.upstream.variables();
         variables.extend(args.key.test_key.clone().map(|key| ("BLOCKRAFT_TEST_KEY", key)));
@@ -128,17 +134,18 @@ impl Plan {
         variables.extend(args.key.admin_key.clone().map(|key| ("BLOCKRAFT_ADMIN_KEY", key)));
         let keys: Vec<_> = accounts.iter().map(|account| account.private_key.to_string()).collect();
         // A following node has no pool to take the nonces of its own transactions from.
-        let signs = !args.follow.is_on() && !keys.is_empty();
-        variables.extend(signs.then(|| ("BLOCKRAFT_DEVNET_KEYS", keys.join(","))));
+        let has_signers = !args.follow.is_on() && !keys.is_empty();
+        variables.extend(has_signers.then(|| ("BLOCKRAFT_DEVNET_KEYS", keys.join(","))));
         variables.extend(args.follow.variables());
         // An inherited variable would override the flag, which is in the nodes' files.
         let hosts = args.http_vhosts.as_ref().map(|hosts| hosts.join(","));
         variables.extend(hosts.map(|hosts| ("BLOCKRAFT_HTTP_VHOSTS", hosts)));
-        let follows = args.follow.options(own)?.upstreams.iter().map(|it| it.host()).collect();
+        let follows =
+            args.follow.options(local_addr)?.upstreams.iter().map(|it| it.host()).collect();
         accounts::read_balances(&genesis.accounts, &mut accounts);
         let authrpc = engine_api::shared(&args.authrpc, &root)?;
         let nodes = (0..)
-            .zip(addresses::node_ports(args, args.nodes.unwrap_or(known))?)
+            .zip(addresses::node_ports(args, args.nodes.unwrap_or(recorded_count))?)
             .map(|(offset, (rpc_port, raft_port)): (u16, _)| {
                 let id = NodeId::from(offset) + 1;
                 Ok(PlannedNode {
@@ -154,7 +161,7 @@ impl Plan {
         let block_time_ms = block_time_ms
             .or_else(|| (!args.follow.is_on()).then_some(genesis.options.block_time_ms));
         let builds_blocks = !args.authrpc.is_on() && !args.follow.is_on();
-        // A round trip to the owners is hidden by the wait for the next block.
+        // The block interval hides the round trip to the partition owners.
         let has_block_time = builds_blocks && block_time_ms > Some(0);
         let default = if has_block_time { Distribution::Always } else { Distribution::Auto };
         Ok(Self {
@@ -162,11 +169,11 @@ impl Plan {
             checks_block_time: builds_blocks
                 && args.chain.block_time.is_some()
                 && !existing.is_empty(),
-            run,
+            run: last_run,
             follows,
             root,
             genesis,
-            cluster_name: init::cluster_name(&first),
+            cluster_name: init::cluster_name(&first_datadir),
             accounts,
             mnemonic,
             nodes,
@@ -187,7 +194,7 @@ impl Plan {
         self.nodes.iter().find(|node| node.id == id)
     }
 
-    /// Lists the nodes' log files, for a message.
+    /// Returns the paths of the nodes' log files, separated by commas.
     pub(super) fn log_paths(&self) -> String {
         let paths = self.nodes.iter().map(|node| node.log_path().display().to_string());
         paths.collect::<Vec<_>>().join(", ")
@@ -284,7 +291,7 @@ fn followed_genesis(
     Ok(ClusterGenesis::new(genesis)?)
 }
 
-/// A node's `node.toml`: what an operator would write by hand.
+/// The content of a devnet node's `node.toml`, in the format that an operator would write by hand.
 #[derive(Serialize)]
 #[serde(rename_all = "kebab-case")]
 struct ConfigFile<'a> {
@@ -294,27 +301,29 @@ struct ConfigFile<'a> {
     raft_tls_ca: &'a Path,
     raft_tls_cert: &'a Path,
     raft_tls_key: &'a Path,
-    /// A node that is added by hand needs no certificate.
+    /// Always set, so that a node that is added by hand needs no certificate.
     raft_tls_optional: bool,
     rpc_addr: SocketAddr,
-    /// Seconds. The data directory may have been made with another one.
+    /// The block time in seconds. The data directory may have been created with a different one.
     block_time: Option<f64>,
     history: History,
     blocks: Option<History>,
     distribution: &'a str,
     members: Vec<MemberArg>,
     client_name: Option<&'a str>,
-    /// Any page may ask a development chain.
+    /// The allowed CORS origins. A development chain allows all.
     http_corsdomain: [&'a str; 1],
     #[serde(skip_serializing_if = "Vec::is_empty")]
     http_vhosts: Vec<String>,
-    /// The live page.
+    /// Whether the node serves the cluster's live page.
     ui: bool,
-    /// Presigned deployments are taken.
+    /// Always set, so that presigned deployments without replay protection are accepted.
     rpc_allow_unprotected_txs: bool,
-    /// 0, no cap: a transaction may ask for the gas of a whole block.
+    /// The transaction fee cap. It is 0 for no cap, because a transaction may use the gas of a
+    /// whole block.
     rpc_txfeecap: u8,
-    /// Nothing is to notice that a node of a devnet stops.
+    /// The drain time before shutdown, in seconds. It is 0, because no load balancer has to notice
+    /// that a devnet's node stops.
     drain: u8,
     authrpc: &'a AuthRpcArgs,
 }

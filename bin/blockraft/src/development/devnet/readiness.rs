@@ -17,9 +17,9 @@ use tokio::time::{sleep, timeout};
 const OWNERS_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Completes with the leader once every member is ready and names the same one. Until then,
-/// `obstacle` has the reason for waiting.
-pub(super) async fn ready(plan: &Plan, obstacle: &mut String) -> anyhow::Result<NodeId> {
+/// Waits until every member is ready and reports the same leader, and returns that leader. Until
+/// then, `unready_reason` holds the reason for waiting.
+pub(super) async fn ready(plan: &Plan, unready_reason: &mut String) -> anyhow::Result<NodeId> {
     let (leader, members) = loop {
         let mut statuses = Vec::new();
         for node in &plan.nodes {
@@ -30,12 +30,13 @@ pub(super) async fn ready(plan: &Plan, obstacle: &mut String) -> anyhow::Result<
         check_majority(plan, &statuses)?;
         match agreement(plan, &statuses) {
             Ok(agreed) => break agreed,
-            Err(reason) => *obstacle = reason,
+            Err(reason) => *unready_reason = reason,
         }
         sleep(POLL_INTERVAL).await;
     };
     for node in plan.nodes.iter().filter(|node| !members.contains(&node.id)) {
-        // `--nodes` leaves out the highest ids, so it is no remedy below a member.
+        // `--nodes` leaves out the highest ids, so lowering it helps only if this id is above those
+        // of all members.
         let is_above_members = members.iter().all(|id| *id < node.id);
         output::warning(&format!(
             "node {0} is not a member of the cluster and serves no current chain: {1}add it with \
@@ -55,7 +56,7 @@ pub(super) async fn ready(plan: &Plan, obstacle: &mut String) -> anyhow::Result<
 /// Fails if `--nodes` leaves out so many voters that no leader can be elected.
 fn check_majority(plan: &Plan, statuses: &[ClusterStatus]) -> anyhow::Result<()> {
     let count = plan.nodes.len();
-    if plan.run.node_count.is_some_and(|known| count < known.into())
+    if plan.run.node_count.is_some_and(|recorded_count| count < recorded_count.into())
         && statuses.len() == count
         && let Some(newest) = statuses.iter().max_by_key(|status| status.last_log_index)
     {
@@ -72,8 +73,8 @@ fn check_majority(plan: &Plan, statuses: &[ClusterStatus]) -> anyhow::Result<()>
 
 /// Returns the leader and the nodes that are members, or the reason why one of them is not ready.
 fn agreement(plan: &Plan, statuses: &[ClusterStatus]) -> Result<(NodeId, Vec<NodeId>), String> {
-    let led = statuses.iter().find_map(|status| Some((status.leader?, &status.members)));
-    let (leader, members) = led.ok_or("no leader is known")?;
+    let with_leader = statuses.iter().find_map(|status| Some((status.leader?, &status.members)));
+    let (leader, members) = with_leader.ok_or("no leader is known")?;
     let mut ids: Vec<_> = plan.nodes.iter().map(|node| node.id).collect();
     ids.retain(|id| members.iter().any(|member| member.id == *id));
     for id in &ids {

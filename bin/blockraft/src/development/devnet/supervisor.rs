@@ -1,7 +1,7 @@
 //! The processes of a devnet's members: starts them, reports their exits, and stops them.
 //!
-//! A member of the first start is a child process. One that is started later is a process of the
-//! user's shell, which the devnet knows through [its socket](crate::commands::devnet_socket).
+//! The members that the devnet starts are its child processes. A restarted member is a child of the
+//! user's shell, and the devnet tracks it through [its socket](crate::commands::devnet_socket).
 
 use super::plan::{Plan, PlannedNode, config_path};
 use crate::{
@@ -57,7 +57,7 @@ type Connection = Lines<BufReader<UnixStream>>;
 /// Watches the processes of a devnet's members, and serves the devnet's socket.
 pub(super) struct Supervisor<'a> {
     plan: &'a Plan,
-    /// `None` if the directory cannot hold a socket.
+    /// The devnet's Unix socket, or `None` if the directory cannot hold one.
     listener: Option<UnixListener>,
     /// The processes whose exit has not been reported, oldest first.
     processes: Vec<MemberProcess>,
@@ -72,7 +72,7 @@ struct MemberProcess {
     id: NodeId,
     pid: u32,
     handle: ProcessHandle,
-    /// Whether the user has been told of its start.
+    /// Whether the process's start has been reported to the user.
     is_announced: bool,
 }
 
@@ -100,7 +100,7 @@ impl MemberProcess {
         }
     }
 
-    /// Returns whether the process has exited by the deadline.
+    /// Waits for the process to exit, and returns whether it did so by the deadline.
     async fn wait_until(&mut self, deadline: Instant) -> bool {
         while self.exit().is_none() && Instant::now() < deadline {
             sleep(EXIT_POLL_INTERVAL).await;
@@ -193,7 +193,7 @@ impl<'a> Supervisor<'a> {
     /// Sends SIGTERM to every node, and kills those that do not exit in time.
     pub(super) async fn stop_all(mut self) {
         if self.listener.take().is_some() {
-            // The next run replaces a socket that stays.
+            // If this fails, the next run replaces the socket.
             let _ = fs::remove_file(self.plan.root.join(SOCKET_NAME));
         }
         for process in &mut self.processes {
@@ -313,8 +313,10 @@ async fn relay_activity(
     terminal: Arc<OnceLock<mpsc::Sender<ActivityLine>>>,
 ) {
     while let Ok(Some(line)) = connection.next_line().await {
-        if let (Some(terminal), Ok(line)) = (terminal.get(), serde_json::from_str(&line)) {
-            // A terminal that is behind loses lines.
+        if let Some(terminal) = terminal.get()
+            && let Ok(line) = serde_json::from_str(&line)
+        {
+            // The line is dropped if the printer's queue is full.
             let _ = terminal.try_send(line);
         }
     }
@@ -329,9 +331,11 @@ fn listen(root: &Path) -> io::Result<UnixListener> {
     Ok(listener)
 }
 
-/// Returns how a node is started. It exits when its standard input ends, which the devnet holds.
+/// Returns the command line that starts a node. The node exits when the devnet closes its standard
+/// input.
 fn command_line(node: &PlannedNode, plan: &Plan) -> MemberCommandLine {
-    // Each node has its own in its file, which a variable would override. The image sets the first.
+    // These variables are not inherited, because they would override the per-node values in the
+    // configuration file. The container image sets the first of them.
     const OWN_SETTINGS: [&str; 8] = [
         "BLOCKRAFT_DATADIR",
         "BLOCKRAFT_GENESIS",
@@ -342,8 +346,8 @@ fn command_line(node: &PlannedNode, plan: &Plan) -> MemberCommandLine {
         "BLOCKRAFT_AUTHRPC_PORT",
         "BLOCKRAFT_DISTRIBUTION",
     ];
-    let inherited =
-        std::env::vars_os().filter(|(name, _)| !OWN_SETTINGS.iter().any(|own| name == own));
+    let inherited = std::env::vars_os()
+        .filter(|(name, _)| !OWN_SETTINGS.iter().any(|excluded| name == excluded));
     let planned = plan.variables.iter().map(|(name, value)| (name.into(), value.into()));
     let mut arguments = Vec::from(["node", "--exit-with-parent", "--config"].map(Into::into));
     arguments.push(config_path(&node.datadir).into_os_string());

@@ -1,9 +1,10 @@
 //! The cache of base values that `blockraft anvil` keeps between runs.
 //!
-//! A fork block has one file, `CHAIN-NUMBER-HASH.log`, that is only appended to: a line for the
-//! origin, then a line for each record, each behind its CRC-32C. Several processes may append at
-//! once. No URL is part of the name, so another key or provider finds the file again. `endpoints/`
-//! has the origin's file name under a hash of URL and number, so that a start needs no request.
+//! Each forked block has one append-only file, `CHAIN-NUMBER-HASH.log`: a line for the origin
+//! block, then a line for each record. Each line starts with its CRC-32C. Several processes may
+//! append at once. No URL is part of the name, so the file is reused with another API key or
+//! provider. `endpoints/` maps a hash of the URL and block number to the file's name, so that a
+//! start needs no request.
 
 use crate::system::output;
 use alloy_primitives::{B256, keccak256};
@@ -20,7 +21,7 @@ use std::{
     time::SystemTime,
 };
 
-/// A folder of such files.
+/// A folder that caches upstream values, with one file for each forked block.
 #[derive(Clone, Debug)]
 pub(super) struct Cache {
     folder: PathBuf,
@@ -30,12 +31,12 @@ impl Cache {
     /// Returns the cache in `folder`, or in the user's cache folder. Without a usable home
     /// directory, as in many containers, it is a private folder among the temporary files.
     pub(super) fn shared(folder: Option<&Path>) -> Option<Self> {
-        let users = env::var_os("XDG_CACHE_HOME")
+        let user_cache = env::var_os("XDG_CACHE_HOME")
             .filter(|value| !value.is_empty())
             .map(PathBuf::from)
             .or_else(|| Some(env::home_dir().filter(|home| home.is_absolute())?.join(".cache")))
             .map(|cache| cache.join("blockraft/forks"));
-        let usable = || users.filter(|folder| fs::create_dir_all(folder).is_ok());
+        let usable = || user_cache.filter(|folder| fs::create_dir_all(folder).is_ok());
         if let Some(folder) = folder.map(Path::to_owned).or_else(usable) {
             return Some(Self { folder });
         }
@@ -52,22 +53,22 @@ impl Cache {
         created.ok().map(|()| Self { folder })
     }
 
-    /// Returns the origin that this URL had at this number before.
+    /// Returns the origin block that an earlier run fetched from this URL at this block number.
     pub(super) fn origin_of_endpoint(&self, url: &EndpointUrl, number: u64) -> Option<Origin> {
         read_origin(&self.folder.join(fs::read_to_string(self.endpoint_file(url, number)).ok()?))
     }
 
-    /// Returns the origin with this number, and this chain id if there is one. `None` unless
-    /// exactly one fits.
+    /// Returns the cached origin block with this number and, if given, this chain id. Returns
+    /// `None` unless exactly one matches.
     pub(super) fn only_origin(&self, chain_id: Option<u64>, number: u64) -> Option<Origin> {
         let origins = self.files().map(|(_, origin)| origin);
-        let mut fitting = origins.filter(|origin| {
+        let mut matching = origins.filter(|origin| {
             origin.number == number && chain_id.is_none_or(|id| id == origin.chain_id)
         });
-        fitting.next().filter(|_| fitting.next().is_none())
+        matching.next().filter(|_| matching.next().is_none())
     }
 
-    /// Returns the records of an origin, and the journal that adds to them.
+    /// Returns the cached records of an origin block, and a callback that appends new ones.
     #[expect(
         clippy::disallowed_methods,
         reason = "a cache is not synced, and evicts by time of use"
@@ -90,7 +91,7 @@ impl Cache {
         self.evict(FORK_CACHE_BYTES_MAX);
         let warned = Once::new();
         let journal = move |records: &[Record]| {
-            // One write, so that lines of processes do not mix.
+            // A single write keeps the lines of concurrent processes from interleaving.
             let written = (&file).write_all(&records.iter().flat_map(line).collect::<Vec<u8>>());
             if let Err(error) = written {
                 warned.call_once(
@@ -165,7 +166,8 @@ fn user_id() -> io::Result<u32> {
     Ok(tempfile::tempfile()?.metadata()?.uid())
 }
 
-/// A line begins with its line break, so that one which a kill has cut short spoils no other.
+/// Encodes a value as a checksummed line. The line break comes first, so that a line truncated by a
+/// crash does not corrupt the next one.
 fn line(value: &impl Serialize) -> Vec<u8> {
     // An upstream may have indented its response; no JSON string holds a line break.
     let json =
@@ -173,7 +175,7 @@ fn line(value: &impl Serialize) -> Vec<u8> {
     format!("\n{:08x} {json}", crc32c::crc32c(json.as_bytes())).into_bytes()
 }
 
-/// Returns the JSON of each line; `None` where its checksum is wrong.
+/// Returns the JSON of each line of a cache file, or `None` for a line whose checksum is wrong.
 fn lines(path: &Path) -> io::Result<impl Iterator<Item = Option<Vec<u8>>>> {
     let checked = |mut line: Vec<u8>| {
         let checksum = u32::from_str_radix(std::str::from_utf8(line.get(..8)?).ok()?, 16).ok()?;
@@ -248,12 +250,12 @@ mod tests {
     #[test]
     fn temporary_cache_directory_controlled_by_other_users_is_rejected() {
         let folder = tempfile::tempdir().unwrap();
-        let own = folder.path().join("own");
+        let private = folder.path().join("own");
         let link = folder.path().join("link");
-        create_private(&own).and_then(|()| create_private(&own)).unwrap();
-        symlink(&own, &link).unwrap();
+        create_private(&private).and_then(|()| create_private(&private)).unwrap();
+        symlink(&private, &link).unwrap();
         assert!(create_private(&link).is_err());
-        fs::set_permissions(&own, fs::Permissions::from_mode(0o777)).unwrap();
-        assert!(create_private(&own).is_err());
+        fs::set_permissions(&private, fs::Permissions::from_mode(0o777)).unwrap();
+        assert!(create_private(&private).is_err());
     }
 }

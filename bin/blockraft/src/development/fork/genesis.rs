@@ -21,8 +21,8 @@ use std::collections::BTreeMap;
 // A new hard fork may add system contracts, or header fields that `set_header` must copy.
 const _: () = Hardfork::Amsterdam.assert_newest();
 
-/// The contracts that blocks call, each with the fork that brings it: ring buffers first, then
-/// queues of requests.
+/// The system contracts that every block calls, each with the hardfork that introduces it. The ring
+/// buffers come first, then the request queues.
 pub(super) const SYSTEM_CONTRACTS: [(Hardfork, Address); 6] = [
     (Hardfork::Cancun, eip4788::BEACON_ROOTS_ADDRESS),
     (Hardfork::Prague, eip2935::HISTORY_STORAGE_ADDRESS),
@@ -32,12 +32,13 @@ pub(super) const SYSTEM_CONTRACTS: [(Hardfork, Address); 6] = [
     (Hardfork::Amsterdam, eip8282::BUILDER_EXIT_CONTRACT_ADDRESS),
 ];
 const RING_BUFFER_COUNT: usize = 2;
-/// Every block reads the first slots of a queue: excess, count, head and tail (EIP-7002).
+/// The number of a request queue's storage slots that every block reads: excess, count, head and
+/// tail (EIP-7002).
 const QUEUE_SLOT_COUNT: u64 = 4;
 
-/// Returns the keys that every block with the rules of `newest` reads.
+/// Returns the state keys that every block reads under the hardfork `newest`.
 pub(super) fn keys_of_every_block(newest: Hardfork) -> Vec<Key> {
-    let contracts = SYSTEM_CONTRACTS.into_iter().filter(|(fork, _)| *fork <= newest);
+    let contracts = SYSTEM_CONTRACTS.into_iter().filter(|(hardfork, _)| *hardfork <= newest);
     let contracts = contracts.map(|(_, address)| address);
     let queues = contracts.clone().skip(RING_BUFFER_COUNT).flat_map(|address| {
         (0..QUEUE_SLOT_COUNT).map(move |slot| Key::Slot(address, U256::from(slot)))
@@ -46,8 +47,8 @@ pub(super) fn keys_of_every_block(newest: Hardfork) -> Vec<Key> {
 }
 
 impl Fork {
-    /// Gives a genesis the forked block's header. Fields that this chain's header lacks stay as
-    /// they are.
+    /// Copies the forked block's header fields into a genesis. Fields that the upstream's header
+    /// lacks are left unchanged.
     pub(crate) fn set_header(&self, genesis: &mut Genesis) {
         let origin = self.base.origin();
         genesis.config.chain_id = origin.chain_id;
@@ -58,22 +59,23 @@ impl Fork {
         genesis.mix_hash = self.forked_block().prev_randao.unwrap_or(origin.mix_hash);
         genesis.gas_limit = origin.gas_limit;
         genesis.base_fee_per_gas = origin.base_fee.map(u128::from).or(genesis.base_fee_per_gas);
-        (genesis.excess_blob_gas, genesis.blob_gas_used) =
-            (Some(origin.excess_blob_gas), Some(origin.blob_gas_used));
+        genesis.excess_blob_gas = Some(origin.excess_blob_gas);
+        genesis.blob_gas_used = Some(origin.blob_gas_used);
         genesis.slot_number = self.slot_number.or(genesis.slot_number);
         if let Some(blobs) = self.blobs {
             let schedule = &mut genesis.config.blob_schedule;
             schedule.insert(self.hardfork.min(Hardfork::Osaka).name().to_owned(), blobs);
-            // Later forks inherit Osaka's entry unless they have their own.
+            // Later hardforks inherit Osaka's entry unless they have their own.
             if self.hardfork >= Hardfork::Osaka {
-                for fork in Hardfork::required().filter(|fork| *fork > Hardfork::Osaka) {
-                    schedule.remove(fork.name());
+                for hardfork in Hardfork::required().filter(|hardfork| *hardfork > Hardfork::Osaka)
+                {
+                    schedule.remove(hardfork.name());
                 }
             }
         }
     }
 
-    /// Returns the option that marks a genesis as this fork's.
+    /// Returns the genesis option that identifies the forked block.
     pub(crate) fn forked_block(&self) -> ForkedBlock {
         let origin = self.base.origin();
         let prev_randao = (self.family == Family::Bnb).then(|| origin.difficulty.into());
@@ -100,7 +102,7 @@ impl Fork {
         newest: Hardfork,
     ) -> anyhow::Result<()> {
         let built_in = ClusterGenesis::from_json(DEV_GENESIS)?;
-        let contracts = SYSTEM_CONTRACTS.into_iter().filter(|(fork, _)| *fork <= newest);
+        let contracts = SYSTEM_CONTRACTS.into_iter().filter(|(hardfork, _)| *hardfork <= newest);
         let accounts = alloc.keys().copied().map(Key::Account);
         self.base.fetch(accounts.chain(keys_of_every_block(newest)).collect::<Vec<_>>()).await?;
         let has_public_keys = accounts::are_public(signers);
@@ -110,14 +112,14 @@ impl Fork {
             let code = self.base.code(account.code_hash)?;
             // On public chains the well-known keys are delegated to contracts that take whatever is
             // sent to them.
-            let is_trap = has_public_keys
+            let is_sweeper_delegation = has_public_keys
                 && code.starts_with(&EIP7702_DELEGATION_DESIGNATOR)
                 && signers.iter().any(|signer| signer.address == *address);
-            if !code.is_empty() && !is_trap {
+            if !code.is_empty() && !is_sweeper_delegation {
                 local.code.get_or_insert(code);
             }
         }
-        for (_, address) in contracts.filter(|(fork, _)| *fork > self.upstream_fork) {
+        for (_, address) in contracts.filter(|(hardfork, _)| *hardfork > self.upstream_fork) {
             if !self.base.account(address)?.is_some_and(|account| account.has_code()) {
                 alloc.extend(built_in.accounts.get(address).map(|account| (address, account)));
             }

@@ -1,7 +1,7 @@
-//! A fork at a transaction: its first local block has the transactions of the other chain's block
-//! up to that one.
+//! A fork at a transaction: its first local block has the transactions of the upstream block up to
+//! and including that one.
 
-use crate::development::anvil::set_forks;
+use crate::development::hardforks::set_forks;
 use alloy_consensus::Header;
 use alloy_primitives::{B256, U64, U256};
 use alloy_rpc_types_eth::Transaction as RpcTransaction;
@@ -17,7 +17,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use std::sync::Arc;
 
-/// The beginning of a block of the other chain.
+/// An upstream block's header, and its transactions up to the one at which the chain is forked.
 #[derive(Debug)]
 pub(crate) struct Prefix {
     pub(super) header: Header,
@@ -61,28 +61,28 @@ impl Prefix {
         Self { hardfork: self.hardfork.max(parent), ..self }
     }
 
-    /// Returns the other chain's id and its rules at this block, whatever flags the fork has.
+    /// Returns the upstream's chain spec at this block, regardless of the fork's flags.
     fn rules(&self, genesis: &ClusterGenesis, chain_id: u64) -> anyhow::Result<ChainSpec> {
         // The block may be the first of a hard fork that adds no header field.
         let scheduled = BlockRules::scheduled_fork(chain_id, self.header.timestamp);
-        let mut theirs = genesis.to_genesis();
-        theirs.config.chain_id = chain_id;
+        let mut upstream_genesis = genesis.to_genesis();
+        upstream_genesis.config.chain_id = chain_id;
         set_forks(
-            &mut theirs.config,
-            scheduled.map_or(self.hardfork, |fork| fork.max(self.hardfork)),
+            &mut upstream_genesis.config,
+            scheduled.map_or(self.hardfork, |hardfork| hardfork.max(self.hardfork)),
         );
-        Ok(Settings::new(&ClusterGenesis::new(theirs)?, SettingsRecord::default())?
+        Ok(Settings::new(&ClusterGenesis::new(upstream_genesis)?, SettingsRecord::default())?
             .spec()
             .as_ref()
             .clone())
     }
 
-    /// Executes the transactions under the other chain's rules, on the fork's first state.
+    /// Executes the transactions under the upstream's rules, on the fork's genesis state.
     /// Blocking.
     pub(crate) fn execute(
         &self,
         genesis: &ClusterGenesis,
-        base: &Base,
+        backend: &Base,
     ) -> anyhow::Result<RestoredBlock> {
         let Self { header, transactions, .. } = self;
         let attributes = BlockAttributes {
@@ -97,16 +97,16 @@ impl Prefix {
             slot_number: header.slot_number,
             ..BlockAttributes::default()
         };
-        let spec = self.rules(genesis, base.origin().chain_id)?;
-        let local = DiffLayer {
+        let spec = self.rules(genesis, backend.origin().chain_id)?;
+        let genesis_layer = DiffLayer {
             diff: Arc::new(DiffIndex::new(&genesis.state())),
             block: (genesis.header.number, genesis.hash()),
         };
-        let built = Trial::of_block(base, transactions.len()).repeat(|trial| {
-            let state = LayeredState { base: trial, layers: vec![local.clone()] };
+        let built = Trial::of_block(backend, transactions.len()).repeat(|trial| {
+            let state = LayeredState { base: trial, layers: vec![genesis_layer.clone()] };
             build_block(&spec, &state, &genesis.header, &attributes, transactions)
         })??;
-        let theirs = &built.header;
+        let built_header = &built.header;
         let hardfork = spec.fork_of(&built.header);
         if let Some(index) = (0..transactions.len()).find(|index| !built.included.contains(index)) {
             anyhow::bail!(
@@ -114,25 +114,27 @@ impl Prefix {
                 transactions[index].tx_hash()
             );
         }
-        let after = DiffIndex::new(&built.diff);
+        let post_state = DiffIndex::new(&built.diff);
         let mut edits: Vec<_> =
-            built.diff.accounts.iter().map(|change| edit(change, &after, base)).collect();
+            built.diff.accounts.iter().map(|change| edit(change, &post_state, backend)).collect();
         // The miner is paid only at the end of the block.
         if let Some(miner) = edits.iter_mut().find(|edit| edit.address == header.beneficiary) {
             let reward = block_reward(hardfork);
             miner.balance = miner.balance.map(|balance| balance.saturating_sub(reward));
         }
-        let own_spec = Settings::new(genesis, SettingsRecord::default())?.spec().clone();
-        let own = next_header(&own_spec, &genesis.header, &attributes);
+        let local_spec = Settings::new(genesis, SettingsRecord::default())?.spec().clone();
+        let local_header = next_header(&local_spec, &genesis.header, &attributes);
         Ok(RestoredBlock {
-            // The header has the fields of this chain's rules.
+            // The local chain's hardfork determines which fields the header has.
             header: Header {
-                transactions_root: theirs.transactions_root,
-                receipts_root: theirs.receipts_root,
-                logs_bloom: theirs.logs_bloom,
-                gas_used: theirs.gas_used,
-                blob_gas_used: own.blob_gas_used.map(|_| theirs.blob_gas_used.unwrap_or(0)),
-                ..own
+                transactions_root: built_header.transactions_root,
+                receipts_root: built_header.receipts_root,
+                logs_bloom: built_header.logs_bloom,
+                gas_used: built_header.gas_used,
+                blob_gas_used: local_header
+                    .blob_gas_used
+                    .map(|_| built_header.blob_gas_used.unwrap_or(0)),
+                ..local_header
             },
             edits,
             transactions: encode_transactions(&built.transactions).into(),
@@ -142,17 +144,17 @@ impl Prefix {
 }
 
 /// Returns the reward for a block without ommers, in wei (EIP-649, EIP-1234, EIP-3675).
-fn block_reward(fork: Hardfork) -> U256 {
-    let ether: u64 = match fork {
-        fork if fork >= Hardfork::Paris => 0,
-        fork if fork >= Hardfork::Constantinople => 2,
+fn block_reward(hardfork: Hardfork) -> U256 {
+    let ether: u64 = match hardfork {
+        hardfork if hardfork >= Hardfork::Paris => 0,
+        hardfork if hardfork >= Hardfork::Constantinople => 2,
         Hardfork::Byzantium => 3,
         _ => 5,
     };
     U256::from(ether * 1_000_000_000_000_000_000)
 }
 
-fn edit(change: &AccountDiff, after: &DiffIndex, base: &Base) -> AccountEdit {
+fn edit(change: &AccountDiff, post_state: &DiffIndex, backend: &Base) -> AccountEdit {
     let storage = change.storage.iter().map(|slot| (slot.slot, slot.value)).collect();
     let edit = AccountEdit { address: change.address, storage, ..AccountEdit::default() };
     let account = match change.change {
@@ -161,7 +163,10 @@ fn edit(change: &AccountDiff, after: &DiffIndex, base: &Base) -> AccountEdit {
         AccountChange::Set(account) => account,
     };
     let code = if account.has_code() {
-        after.code(&account.code_hash).cloned().or_else(|| base.code(account.code_hash).ok())
+        post_state
+            .code(&account.code_hash)
+            .cloned()
+            .or_else(|| backend.code(account.code_hash).ok())
     } else {
         Some(Default::default())
     };

@@ -1,10 +1,10 @@
 //! Moves a persistent fork to another block of its upstream.
 
-use super::{Fork, genesis::SYSTEM_CONTRACTS, lasting::Recipe};
+use super::{Fork, genesis::SYSTEM_CONTRACTS, genesis_template::Recipe};
 use crate::{
     accounts::{self, DERIVATION_PATH, DEV_MNEMONIC},
     commands::init::identifying_hashes,
-    development::anvil::set_forks,
+    development::hardforks::set_forks,
 };
 use alloy_eips::eip7702::constants::EIP7702_DELEGATION_DESIGNATOR;
 use anyhow::{Context, ensure};
@@ -18,8 +18,8 @@ const PUBLIC_ACCOUNT_COUNT: u32 = 20;
 const KEEPS_UPSTREAM: &str =
     "a persistent fork keeps its upstream: restart the node with another --fork-url";
 
-/// Makes the genesis of a persistent fork at another block. It depends on no flag, so all members
-/// make equivalent ones.
+/// Builds the genesis of a persistent fork that is reset to another block. It depends on no flag,
+/// so all members build equivalent ones.
 #[derive(Debug)]
 pub(super) struct Reset {
     /// The genesis that this node started with.
@@ -30,30 +30,31 @@ impl Reset {
     async fn chain(
         &self,
         target: Option<ForkTarget>,
-        present: Option<Base>,
+        current_backend: Option<Base>,
     ) -> anyhow::Result<(String, Base)> {
-        let (ForkTarget { url, number }, present) = target
-            .zip(present)
+        let (ForkTarget { url, number }, current_backend) = target
+            .zip(current_backend)
             .context("a persistent fork cannot be reset to a chain that is not a fork")?;
-        let upstream = present.upstream();
-        let expected = present.origin().chain_id;
-        let is_present =
+        let upstream = current_backend.upstream();
+        let expected = current_backend.origin().chain_id;
+        let is_current_url =
             |url: String| url.parse().is_ok_and(|url| upstream.urls().any(|known| *known == url));
-        ensure!(url.is_none_or(is_present), KEEPS_UPSTREAM);
+        ensure!(url.is_none_or(is_current_url), KEEPS_UPSTREAM);
         let trusted = upstream.options().trusts_chain_id.then_some(expected);
         let open = |block| Fork::open(upstream.clone(), block, trusted, None);
         let fork = open(number.map_or(OriginBlock::BelowHead(0), OriginBlock::Number)).await?;
         let got = fork.base.origin().chain_id;
         ensure!(got == expected, "the upstream now has chain id {got}, not {expected}");
-        let recipe = self.recipe(&open(OriginBlock::Number(self.genesis.header.number)).await?)?;
+        let template =
+            self.recipe(&open(OriginBlock::Number(self.genesis.header.number)).await?)?;
         let mut json = Vec::new();
-        recipe.genesis(&fork).await?.write_json(&mut json)?;
+        template.genesis(&fork).await?.write_json(&mut json)?;
         Ok((String::from_utf8(json)?, fork.base))
     }
 
-    /// Recovers the inputs of the genesis. A value that differs from that of its forked block,
-    /// `own`, was the user's choice.
-    fn recipe(&self, own: &Fork) -> anyhow::Result<Recipe> {
+    /// Reconstructs the inputs from which the genesis was built. `original` is the fork at the
+    /// genesis block; a value that differs from it was chosen by the user.
+    fn recipe(&self, original: &Fork) -> anyhow::Result<Recipe> {
         let mut genesis = self.genesis.to_genesis();
         // Nonces, delegations and system contracts depend on the block, and are filled in again.
         genesis.alloc.retain(|address, _| !SYSTEM_CONTRACTS.iter().any(|(_, it)| it == address));
@@ -74,7 +75,7 @@ impl Reset {
         };
         genesis.config.extra_fields.insert_value("blockraft".to_owned(), options)?;
         let mut detected = genesis.config.clone();
-        set_forks(&mut detected, own.hardfork);
+        set_forks(&mut detected, original.hardfork);
         let differs = |fork: Hardfork| {
             fork.begins_at_time() && fork.start(&detected) != fork.start(&genesis.config)
         };
@@ -82,7 +83,8 @@ impl Reset {
         Ok(Recipe {
             signers: accounts::derive(DEV_MNEMONIC, DERIVATION_PATH, PUBLIC_ACCOUNT_COUNT)?,
             chain_id: Some(genesis.config.chain_id),
-            gas_limit: Some(genesis.gas_limit).filter(|gas| *gas != own.base.origin().gas_limit),
+            gas_limit: Some(genesis.gas_limit)
+                .filter(|gas| *gas != original.base.origin().gas_limit),
             has_hardfork,
             keeps_contracts: true,
             plain: ClusterGenesis::new(genesis)?,
@@ -95,9 +97,9 @@ impl ForkOpener for Reset {
     async fn open(
         &self,
         target: Option<ForkTarget>,
-        present: Option<Base>,
+        current_backend: Option<Base>,
     ) -> Result<(String, Option<Base>), BackendError> {
-        let (genesis, base) = self.chain(target, present).await?;
+        let (genesis, base) = self.chain(target, current_backend).await?;
         Ok((genesis, Some(base)))
     }
 

@@ -1,4 +1,4 @@
-//! The rules of a fork, and what differs on chains other than Ethereum.
+//! The upstream's rules: its `eth_config`, and the special cases for chains other than Ethereum.
 
 use alloy_chains::{Chain, NamedChain};
 use alloy_primitives::{Address, Bytes, address, bytes};
@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 /// Arbitrum's precompile `ArbSys`.
 pub(super) const ARB_SYS: Address = address!("0000000000000000000000000000000000000064");
-/// Returns `NUMBER` for `arbBlockNumber()`, and reverts otherwise.
+/// Stub bytecode for `ArbSys`. It returns `NUMBER` for `arbBlockNumber()`, and reverts otherwise.
 pub(super) const ARB_SYS_CODE: Bytes =
     bytes!("60003560e01c63a3b1b31d14601357600080fd5b4360005260206000f3");
 
@@ -25,7 +25,7 @@ pub(super) enum Family {
 }
 
 impl Family {
-    /// Fails for a chain that does not run EVM code.
+    /// Returns the family of a chain id. Fails for a chain that does not run EVM code.
     pub(super) fn of(chain_id: u64) -> anyhow::Result<Self> {
         use NamedChain as N;
         let chain = Chain::from_id(chain_id);
@@ -43,7 +43,7 @@ impl Family {
         })
     }
 
-    /// Returns what the user should know of local blocks.
+    /// Returns a note for the user on how local blocks differ from those of this chain family.
     pub(super) fn note(self) -> Option<&'static str> {
         match self {
             Self::Ethereum | Self::Bnb => None,
@@ -61,13 +61,13 @@ impl Family {
 }
 
 /// Returns the result of the upstream's `eth_config`, or `null` if it has none.
-pub(super) async fn config_of_upstream(base: &Base) -> Value {
+pub(super) async fn config_of_upstream(backend: &Base) -> Value {
     let call = Call::new("eth_config", json!([]));
-    match base.call_cached_with(call.clone(), Retry::Brief, |_| true).await {
+    match backend.call_cached_with(call.clone(), Retry::Brief, |_| true).await {
         Ok(config) => serde_json::from_str(config.get()).unwrap_or_default(),
         Err(error) => {
             if error.is_unsupported() {
-                base.remember(&call, "{}");
+                backend.remember(&call, "{}");
             }
             Value::Null
         }

@@ -1,4 +1,4 @@
-//! The cluster address, and filters whose member fails.
+//! Tests of the cluster address, and of filters when the member that holds them fails.
 
 mod deadlines;
 mod sockets;
@@ -25,6 +25,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 const ORIGIN: &str = "origin: http://page.example.org\r\n";
 const ALICE: &str = "0xf39fd6e51aad88f6f4ce6ab8827279cfffb92266";
 
+/// Calls an RPC method and returns its result. Panics on an error.
 async fn ask(client: &HttpClient, method: &str, params: Value) -> Value {
     let params = params.as_array().unwrap().clone();
     call(client, method, params).await.unwrap_or_else(|error| panic!("{method}: {error}"))
@@ -67,7 +68,7 @@ pub(super) fn post(path: &str, header: &str, method: &str, length: usize) -> Str
     )
 }
 
-/// Returns the head of a browser's request that announces `length` bytes.
+/// Returns the headers of a browser's request with a `content-length` of `length`, and no body.
 fn announce(length: u32) -> String {
     format!(
         "POST / HTTP/1.0\r\n{ORIGIN}content-type: application/json\r\ncontent-length: {length}\r\n\r\n"
@@ -93,7 +94,7 @@ async fn wait_for_leader(url: &str, failed: u64) {
     .await;
 }
 
-/// Starts a cluster address in front of these URLs, and returns its own.
+/// Starts a cluster address in front of the given member URLs, and returns its URL.
 async fn forwarder(members: &[&str]) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
@@ -102,22 +103,23 @@ async fn forwarder(members: &[&str]) -> String {
     url
 }
 
-/// Starts a cluster address that loses the next response to the method in the returned slot.
+/// Starts a cluster address that can lose responses, and returns its URL and a shared slot. Storing
+/// a method name in the slot drops the next response to that method.
 async fn lossy_forwarder(member: &str) -> (String, Arc<Mutex<Option<&'static str>>>) {
     let relay = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = forwarder(&[&relay.local_addr().unwrap().to_string()]).await;
     let member = member.replace("http://", "");
-    let lose = Arc::new(Mutex::new(None));
-    let shared = lose.clone();
+    let method_to_lose = Arc::new(Mutex::new(None));
+    let shared = method_to_lose.clone();
     tokio::spawn(async move {
         while let Ok((socket, _)) = relay.accept().await {
             tokio::spawn(lossy_relay(socket, member.clone(), shared.clone()));
         }
     });
-    (url, lose)
+    (url, method_to_lose)
 }
 
-/// Starts `blockraft dev` on the port of `url`.
+/// Starts `blockraft dev`, which serves an unrelated chain, on the port of `url`.
 fn start_stranger(url: &str, datadir: &Path) -> Process {
     let mut command = blockraft(&["dev", "--port", url.rsplit(':').next().unwrap(), "--datadir"]);
     Process::spawn(command.arg(datadir).stdout(Stdio::null()).stderr(Stdio::null()))
@@ -177,26 +179,26 @@ async fn filter_poll_is_retried_when_the_proxying_node_or_the_node_holding_the_f
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start(dir.path(), &["--block-time", "0"]);
     let clients: Vec<_> = net.nodes.iter().map(|node| node.client()).collect();
-    let at = |id: u64| &clients[id as usize - 1];
-    let logs = ask(at(1), "eth_newFilter", json!([{}])).await;
-    let blocks = ask(at(1), "eth_newBlockFilter", json!([])).await;
-    let snapshot = ask(at(1), "evm_snapshot", json!([])).await;
+    let client_of = |id: u64| &clients[id as usize - 1];
+    let logs = ask(client_of(1), "eth_newFilter", json!([{}])).await;
+    let blocks = ask(client_of(1), "eth_newBlockFilter", json!([])).await;
+    let snapshot = ask(client_of(1), "evm_snapshot", json!([])).await;
     let mut reported = Vec::new();
     // Member 2 only relays. Members 1 and 3 own the filter when they fail.
     for (failed, next) in [(2, 3), (1, 3), (3, 2)] {
-        let hash = emit(at(failed)).await;
-        let log = poll_until(at(failed), &logs, &hash).await.pop().unwrap();
+        let hash = emit(client_of(failed)).await;
+        let log = poll_until(client_of(failed), &logs, &hash).await.pop().unwrap();
         net.node(failed).kill();
         net.node(failed).restart();
         ready(&net.node(failed).url).await;
-        let repeated = poll_until(at(next), &logs, &hash).await;
+        let repeated = poll_until(client_of(next), &logs, &hash).await;
         assert_eq!(repeated.last(), Some(&log), "member {failed}");
-        assert_eq!(ask(at(next), "eth_getFilterChanges", json!([logs])).await, json!([]));
+        assert_eq!(ask(client_of(next), "eth_getFilterChanges", json!([logs])).await, json!([]));
         reported.push(log);
     }
-    // No member has run since this filter was made, and it was never polled.
+    // Every member has restarted since the block filter was created, and it was never polled.
     let hashes = eventually("the block filter reports", PATIENCE, async || {
-        Some(ask(at(3), "eth_getFilterChanges", json!([blocks])).await)
+        Some(ask(client_of(3), "eth_getFilterChanges", json!([blocks])).await)
             .filter(|it| *it != json!([]))
     });
     assert_eq!(
@@ -204,11 +206,11 @@ async fn filter_poll_is_retried_when_the_proxying_node_or_the_node_holding_the_f
         reported.iter().map(|log| log["blockHash"].clone()).collect::<Value>()
     );
 
-    ask(at(2), "evm_revert", json!([snapshot])).await;
+    ask(client_of(2), "evm_revert", json!([snapshot])).await;
     reported.reverse();
     reported.iter_mut().for_each(|log| log["removed"] = true.into());
-    assert_eq!(poll_until(at(2), &logs, &reported[0]["transactionHash"]).await, reported);
-    assert_eq!(ask(at(1), "eth_uninstallFilter", json!([logs])).await, true);
+    assert_eq!(poll_until(client_of(2), &logs, &reported[0]["transactionHash"]).await, reported);
+    assert_eq!(ask(client_of(1), "eth_uninstallFilter", json!([logs])).await, true);
     for client in &clients {
         let error = call(client, "eth_getFilterLogs", vec![logs.clone()]).await.unwrap_err();
         assert!(error.to_string().contains("filter not found"), "{error}");
@@ -222,9 +224,9 @@ async fn cluster_address_does_not_serve_another_chain_that_has_taken_a_members_p
     let cluster = client_with(net.cluster_url.as_ref().unwrap(), PATIENCE);
     emit(&cluster).await;
     net.nodes[0].kill();
-    let _stranger = start_stranger(&net.nodes[0].url, &dir.path().join("stranger"));
+    let _unrelated_node = start_stranger(&net.nodes[0].url, &dir.path().join("stranger"));
     ready(&net.nodes[0].url).await;
-    // The stranger is now the only process that is ready.
+    // The unrelated node is now the only process that is ready.
     assert_eq!(ask(&cluster, "eth_blockNumber", json!([])).await, "0x1");
     let serving = serving_member(&cluster).await;
     net.node(serving).kill();
@@ -235,7 +237,7 @@ async fn cluster_address_does_not_serve_another_chain_that_has_taken_a_members_p
 async fn lossy_relay(
     mut client: TcpStream,
     member: String,
-    lose: Arc<Mutex<Option<&str>>>,
+    method_to_lose: Arc<Mutex<Option<&str>>>,
 ) -> Option<()> {
     let mut member = TcpStream::connect(member).await.ok()?;
     let mut request = vec![0; 65_536];
@@ -245,7 +247,7 @@ async fn lossy_relay(
         tokio::select! {
             read = client.read(&mut request) => {
                 let bytes = &request[..read.ok().filter(|count| *count > 0)?];
-                is_lost |= lose.lock().take_if(|it| String::from_utf8_lossy(bytes).contains(*it)).is_some();
+                is_lost |= method_to_lose.lock().take_if(|it| String::from_utf8_lossy(bytes).contains(*it)).is_some();
                 member.write_all(bytes).await.ok()?;
             }
             read = member.read(&mut response) => {
@@ -259,12 +261,12 @@ async fn lossy_relay(
 async fn rpc_proxy_retries_after_a_lost_response_only_if_the_request_is_idempotent() {
     let dir = tempfile::tempdir().unwrap();
     let net = Devnet::start_many(1, dir.path(), &["--block-time", "0"], &[]);
-    let (url, lose) = lossy_forwarder(&net.nodes[0].url).await;
+    let (url, method_to_lose) = lossy_forwarder(&net.nodes[0].url).await;
     let cluster = client(&url);
     let lose_response = async |method: &'static str, params| {
-        *lose.lock() = Some(method);
+        *method_to_lose.lock() = Some(method);
         let result = call(&cluster, method, params).await;
-        assert_eq!(*lose.lock(), None);
+        assert_eq!(*method_to_lose.lock(), None);
         result
     };
     let filter = ask(&cluster, "eth_newBlockFilter", json!([])).await;
@@ -281,7 +283,7 @@ async fn rpc_proxy_retries_after_a_lost_response_only_if_the_request_is_idempote
         assert!(error.to_string().contains("the outcome is unknown"), "{error}");
         assert_eq!(quantity(&lose_response("eth_blockNumber", vec![]).await.unwrap()), head);
     }
-    *lose.lock() = Some("evm_mine");
+    *method_to_lose.lock() = Some("evm_mine");
     let (_, response) = exchange(&url, &post("", ORIGIN, "evm_mine", 0)).await.unwrap();
     assert!(response.contains("is unknown") && response.contains("allow-origin: *"), "{response}");
 }

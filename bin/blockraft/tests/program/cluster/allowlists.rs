@@ -1,4 +1,4 @@
-//! The allowlists of senders and deployers, on clusters of real processes.
+//! Tests of the sender and deployer allowlists, on clusters of real processes.
 
 use super::{
     harness::{
@@ -26,8 +26,9 @@ const PATIENCE: Duration = Duration::from_secs(30);
 const KEY: &str = "key-of-the-operator";
 const SEND: &str = "eth_sendRawTransaction";
 const CREATE2_DEPLOYER: Address = address!("0x4e59b44847b379578588920cA78FbF26c0B4956C");
-/// The first two development accounts.
+/// The first development account.
 const FIRST: Address = address!("0xf39Fd6e51aad88F6F4ce6aB8827279cffFb92266");
+/// The second development account.
 const SECOND: Address = address!("0x70997970C51812dc3A010C7d01b50e0d17dc79C8");
 
 fn set(datadir: &Path, args: &[&str]) -> Result<Value, String> {
@@ -60,7 +61,8 @@ fn not_authorized() -> (i32, String) {
     (-32007, "Sender account not authorized to send transactions".to_owned())
 }
 
-async fn send(client: &HttpClient, (_, raw): &(B256, String)) -> Result<Value, ClientError> {
+async fn send(client: &HttpClient, tx: &(B256, String)) -> Result<Value, ClientError> {
+    let (_, raw) = tx;
     call(client, SEND, vec![json!(raw)]).await
 }
 
@@ -106,7 +108,7 @@ async fn allowlist_rejects_unlisted_accounts_on_every_path_without_a_log_entry()
     })
     .await;
     set(&leader.datadir, &["--allow-deployer", &Address::repeat_byte(7).to_string()]).unwrap();
-    let stranger = transfer(&net.keys[2], 0, FIRST);
+    let unlisted_tx = transfer(&net.keys[2], 0, FIRST);
     let client = leader.client();
     let (_, before) = log_indexes(&client, &deployment(&net.keys[0], 0, TxKind::Create)).await;
 
@@ -115,8 +117,8 @@ async fn allowlist_rejects_unlisted_accounts_on_every_path_without_a_log_entry()
         let socket =
             WsClientBuilder::default().build(node.url.replace("http", "ws")).await.unwrap();
         for method in [SEND, "eth_sendRawTransactionSync"] {
-            assert_eq!(refusal(http.request(method, [&stranger.1]).await), not_authorized());
-            assert_eq!(refusal(socket.request(method, [&stranger.1]).await), not_authorized());
+            assert_eq!(refusal(http.request(method, [&unlisted_tx.1]).await), not_authorized());
+            assert_eq!(refusal(socket.request(method, [&unlisted_tx.1]).await), not_authorized());
         }
         let mut batch = BatchRequestBuilder::new();
         (0..3).for_each(|nonce| {
@@ -150,9 +152,9 @@ async fn allowlist_denial_survives_failover_restart_and_restore() {
     // The first change needs every member, unless the log has the genesis options.
     set(&datadir, &["--deployers", "any"]).unwrap();
     let denied: Vec<_> = (0..100).map(|nonce| transfer(&net.keys[1], nonce, FIRST)).collect();
-    let kept = transfer(&net.keys[0], 0, SECOND);
+    let allowed = transfer(&net.keys[0], 0, SECOND);
     let mut batch = BatchRequestBuilder::new();
-    denied.iter().chain([&kept]).for_each(|(_, raw)| batch.insert(SEND, [raw]).unwrap());
+    denied.iter().chain([&allowed]).for_each(|(_, raw)| batch.insert(SEND, [raw]).unwrap());
     assert_eq!(client.batch_request::<Value>(batch).await.unwrap().num_successful_calls(), 101);
 
     net.node(leader).kill();
@@ -171,7 +173,7 @@ async fn allowlist_denial_survives_failover_restart_and_restore() {
     net.node(leader).restart();
     for node in &net.nodes {
         let client = node.client();
-        receipt(&client, kept.0).await;
+        receipt(&client, allowed.0).await;
         let nonce = call(&client, "eth_getTransactionCount", vec![json!(SECOND), json!("pending")]);
         assert_eq!(nonce.await.unwrap(), "0x0");
         let pool = call(&client, "txpool_status", vec![]).await.unwrap();
@@ -283,7 +285,7 @@ async fn allowlist_change_is_rejected_until_all_members_support_it() {
             Ok(_) => true,
             Err(reason) => id < 3 && reason.contains("runs a release without"),
         };
-        // The result is open while a leader is elected.
+        // The outcome is undetermined during an election.
         eventually("the leader decides", PATIENCE, async || {
             is_expected(&set(&datadir, &senders)).then_some(())
         })

@@ -1,5 +1,4 @@
-//! `blockraft anvil`: its flags, its test methods, tracers in JavaScript, and states that outlive
-//! it.
+//! Tests of `blockraft anvil`: flags, test methods, JavaScript tracers and saved state.
 
 mod defaults;
 mod dialect;
@@ -14,11 +13,12 @@ use jsonrpsee::{core::ClientError, http_client::HttpClient};
 use serde_json::{Value, json};
 use std::{process::Command, time::Duration};
 
-/// A development node and its client.
+/// A running `anvil`, `dev` or `devnet` process with an RPC client.
 struct Anvil {
     process: NodeProcess,
     port: u16,
     client: HttpClient,
+    /// The JSON banner that the process printed at startup.
     config: Value,
 }
 
@@ -50,27 +50,28 @@ impl Anvil {
         call(&self.client, method, list).await
     }
 
-    /// Number and time of the last block.
+    /// Returns the number and timestamp of the latest block.
     async fn head(&self) -> (u64, u64) {
         let block = self.ask("eth_getBlockByNumber", json!(["latest", false])).await;
         (quantity(&block["number"]), quantity(&block["timestamp"]))
     }
 
-    /// Ctrl-C.
+    /// Stops the node with SIGINT, and asserts that it exits successfully.
     fn stop(mut self) {
         assert!(self.process.stop("INT").success());
     }
 }
 
-/// A time in the past and one in the future, seconds since 1970.
+/// A Unix timestamp in the past.
 const PAST: u64 = 1_000_000_000;
+/// A Unix timestamp in the future.
 const FUTURE: u64 = 9_000_000_000;
-/// More seconds than a test takes.
+/// A time span in seconds that is longer than any test runs.
 const SLACK: u64 = 600;
-/// An account without a key.
+/// An account whose private key the node does not have.
 const STRANGER: &str = "0x00000000000000000000000000000000000a11ce";
 
-/// Stores 7 in slot 1, then reads it.
+/// Bytecode that stores 7 in slot 1, then reads it.
 const CODE: &str = "0x6007600155600154";
 
 #[tokio::test(flavor = "multi_thread")]
@@ -102,7 +103,7 @@ async fn javascript_tracers_run_within_resource_limits() {
     assert!(endless.to_string().contains("time"), "{endless}");
     let greedy = "{ var all = []; while (true) { all.push(new Array(1e6).fill(1)) } }";
     trace(&format!("{{{empty} {greedy} }}")).await.unwrap_err();
-    // The node has lost nothing by it.
+    // Tracing still works after these failures.
     assert_eq!(trace(steps).await.unwrap(), expected);
     let transfer = json!([{ "from": from, "to": to, "value": "0x1" }]);
     node.ask("eth_sendTransaction", transfer).await;
@@ -337,7 +338,7 @@ async fn anvil_reorg_replaces_blocks_and_node_info_reports_the_new_head() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn transactions_are_ordered_by_fee_cap_unless_fifo_is_set() {
-    // Sender and fee cap in gwei. The second one of the first sender cannot pass its first.
+    // Sender and fee cap in gwei. The first sender's second transaction cannot overtake its first.
     let sent = [(0, 1), (0, 9), (1, 5), (2, 7), (3, 5)];
     for (flags, order) in [(&[][..], [3, 2, 4, 0, 1]), (&["--order", "fifo"], [0, 1, 2, 3, 4])] {
         let node = Anvil::start(&[&["--no-mining"], flags].concat());
@@ -365,7 +366,7 @@ async fn startup_flags_are_applied_before_the_first_response() {
         loop {
             match node.try_ask("anvil_getAutomine", json!([])).await {
                 Err(ClientError::Transport(_)) => tokio::task::yield_now().await,
-                answer => return answer.unwrap(),
+                response => return response.unwrap(),
             }
         }
     };

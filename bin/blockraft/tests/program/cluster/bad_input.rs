@@ -13,6 +13,7 @@ use std::{
     time::Duration,
 };
 
+/// Runs a command that must fail, and returns its standard error.
 fn fails(command: &mut Command) -> String {
     let Output { status, stdout, stderr } = command.output().unwrap();
     let text = String::from_utf8_lossy(&stderr).into_owned();
@@ -34,9 +35,8 @@ fn data_directory_with_a_different_genesis_is_rejected() {
     let genesis = |chain_id: u64| {
         let path = dir.path().join(format!("{chain_id}.json"));
         let config = json!({ "chainId": chain_id, "homesteadBlock": 0 });
-        let body =
+        let mut body =
             json!({ "config": config, "gasLimit": "0x1c9c380", "difficulty": "0x1", "alloc": {} });
-        let mut body = body;
         body["timestamp"] = json!(format!("0x{chain_id:x}"));
         std::fs::write(&path, body.to_string()).unwrap();
         path
@@ -78,7 +78,7 @@ async fn invalid_requests_get_specific_errors_and_block_production_continues() {
     for node in &net.nodes {
         send_garbage(&node.raft);
     }
-    let error = |answer: Result<Value, jsonrpsee::core::ClientError>| match answer {
+    let error = |response: Result<Value, jsonrpsee::core::ClientError>| match response {
         Err(jsonrpsee::core::ClientError::Call(error)) => {
             (error.code(), error.message().to_owned())
         }
@@ -114,16 +114,17 @@ async fn invalid_requests_get_specific_errors_and_block_production_continues() {
         block_number(&client).await.filter(|n| *n > before)
     })
     .await;
-    let answer = raw(&good).await.unwrap();
-    assert!(answer.is_string());
+    let response = raw(&good).await.unwrap();
+    assert!(response.is_string());
 }
 
-/// Bytes that are no handshake; the node hangs up.
+/// Sends invalid handshakes to a Raft port. The node must close each connection.
 fn send_garbage(address: &str) {
     for garbage in [&b"GET / HTTP/1.1\r\n\r\n"[..], &[0xff; 64], &[0; 1]] {
         let mut stream = TcpStream::connect(address).unwrap();
         stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
-        // The node may hang up at any of these; it must not wait for more.
+        // The node may close the connection during any of these calls. It must not wait for more
+        // input.
         let _ = stream.write_all(garbage);
         let _ = stream.shutdown(std::net::Shutdown::Write);
         let _ = stream.read_to_end(&mut Vec::new());

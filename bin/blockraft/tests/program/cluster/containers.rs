@@ -1,4 +1,4 @@
-//! The flags and commands that Compose, the image and the Helm chart use.
+//! Tests of the flags and commands that Compose, the container image and the Helm chart use.
 
 use super::harness::{blockraft, call, client, eventually, free_ports, run};
 use blockraft_test_support::Process;

@@ -1,4 +1,4 @@
-//! A bit flips on the leader's disk while it runs: it finds out, says where, and leads no more.
+//! Tests that members detect, report and repair bit flips in their stored state and blocks.
 
 use crate::cluster::harness::{Devnet, blockraft, call, eventually, receipt, run, transfer};
 use alloy_primitives::{Address, keccak256};
@@ -9,24 +9,25 @@ use std::{
     time::Duration,
 };
 
-/// Flips a bit in the balance of an account's flat record, while a process may have it open.
+/// Flips a bit in the balance of an account's flat record, even while a node has the file open.
+/// Returns the account's shard and partition.
 fn flip(datadir: &std::path::Path, address: Address) -> (usize, u8) {
     let hashed = keccak256(address);
     let shard = usize::from(hashed[0]) * 4 / 256;
     let path = datadir.join(format!("state-{shard:02}/mdbx.dat"));
     let bytes = fs::read(&path).unwrap();
     let record = [hashed.as_slice(), address.as_slice()].concat();
-    let places: Vec<usize> = bytes
+    let offsets: Vec<usize> = bytes
         .windows(record.len())
         .enumerate()
         .filter(|(_, window)| *window == record)
-        .map(|(place, _)| place + record.len() + 6)
+        .map(|(offset, _)| offset + record.len() + 6)
         .collect();
-    assert!(!places.is_empty(), "the account is on disk");
+    assert!(!offsets.is_empty(), "the account is on disk");
     let mut file = fs::File::options().write(true).open(&path).unwrap();
-    for place in places {
-        file.seek(SeekFrom::Start(place as u64)).unwrap();
-        file.write_all(&[bytes[place] ^ 0x10]).unwrap();
+    for offset in offsets {
+        file.seek(SeekFrom::Start(offset as u64)).unwrap();
+        file.write_all(&[bytes[offset] ^ 0x10]).unwrap();
     }
     (shard, hashed[0])
 }
@@ -39,7 +40,7 @@ async fn leader_with_corrupt_state_reports_the_location_and_steps_down() {
     let damaged = net.node(leader).client();
     let url = net.node(leader).url.clone();
     let datadir = net.node(leader).datadir.clone();
-    // The last account of the genesis, which no transaction touches: it is read from disk alone.
+    // No transaction touches the last genesis account, so it is only ever read from disk.
     let victim = net.keys.last().unwrap().address();
     let (shard, partition) = flip(&datadir, victim);
 
@@ -55,10 +56,10 @@ async fn leader_with_corrupt_state_reports_the_location_and_steps_down() {
     let log = fs::read_to_string(datadir.join("node.log")).unwrap();
     assert!(log.contains("THE STATE ON DISK IS DAMAGED"), "the alarm is in the log");
 
-    let other = net.nodes.iter().find(|node| node.id != leader).unwrap().client();
+    let peer = net.nodes.iter().find(|node| node.id != leader).unwrap().client();
     let (hash, raw) = transfer(&net.keys[0], 0, Address::repeat_byte(7));
-    call(&other, "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
-    receipt(&other, hash).await;
+    call(&peer, "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
+    receipt(&peer, hash).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -76,13 +77,13 @@ async fn corrupt_state_is_repaired_at_startup_before_serving() {
     let datadir = net.node(id).datadir.clone();
     flip(&datadir, victim);
     net.node(id).restart();
-    let healed = net.node(id).client();
+    let repaired = net.node(id).client();
     let balance = || vec![victim.to_string().into(), "latest".into()];
     let expected = call(&leader, "eth_getBalance", balance()).await.unwrap();
     eventually("it serves the chain's state", Duration::from_secs(60), async || {
-        let balance = call(&healed, "eth_getBalance", balance()).await.ok()?;
+        let balance = call(&repaired, "eth_getBalance", balance()).await.ok()?;
         assert_eq!(balance, expected, "nothing wrong is ever served");
-        call(&healed, "eth_getTransactionReceipt", vec![hash.to_string().into()])
+        call(&repaired, "eth_getTransactionReceipt", vec![hash.to_string().into()])
             .await
             .ok()
             .filter(|receipt| !receipt.is_null())
@@ -108,8 +109,8 @@ async fn blocks_outside_retention_return_the_pruned_history_error() {
     assert!(refusal.to_string().contains("pruned history unavailable"), "{refusal}");
     let logs = call(&client, "eth_getLogs", vec![serde_json::json!({"fromBlock": "0x0"})]).await;
     assert_eq!(logs.unwrap_err().to_string(), refusal.to_string());
-    for kept in ["0x0", "latest"] {
-        assert!(block(kept).await.unwrap().is_object(), "{kept}");
+    for retained in ["0x0", "latest"] {
+        assert!(block(retained).await.unwrap().is_object(), "{retained}");
     }
     call(&client, "eth_gasPrice", vec![]).await.unwrap();
 }

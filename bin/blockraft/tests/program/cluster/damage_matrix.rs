@@ -1,7 +1,7 @@
 //! The damage matrix: every kind of damage to every kind of file in a data directory and in a
 //! backup.
 //!
-//! Each operation must give right answers, or an error that names the file and the next step. No
+//! Each operation must give correct results, or an error that names the file and the next step. No
 //! file may be deleted, and nothing may be lost once the original is back. Every folder also holds
 //! foreign files, which must stay intact. `BLOCKRAFT_DAMAGE_CASES=TEXT` runs only the cases whose
 //! name contains the text.
@@ -40,7 +40,7 @@ const DIRECTORY_KINDS: &[&str] = &[
     "log/mdbx.lck",
 ];
 
-/// The kinds of files in a backup as one file and in an incremental one.
+/// The kinds of files in a single-file backup and in an incremental backup.
 const BACKUP_KINDS: &[&str] = &[
     "chain.snap",
     "folder/LOCK",
@@ -61,7 +61,7 @@ const NEXT_STEPS: [&str; 6] = [
     "its permissions",
 ];
 
-/// Cases that run at a time. They mostly wait for elections and for the disk.
+/// The number of cases that run concurrently. They mostly wait for elections and for the disk.
 const THREADS: usize = 4;
 
 #[test]
@@ -137,7 +137,7 @@ fn damage_directory(fixture: &Fixture, case: &Case, scratch: &Path) -> Result<()
         }
         node.stop()?;
     }
-    // The index is derived from the blocks, and its files are replaced when it is made again.
+    // The index is derived from the blocks, and its files are replaced when it is rebuilt.
     let is_index = |file: &Path| file.extension().is_some_and(|extension| extension == "index");
     if let Some(file) = before.iter().find(|file| !is_index(file) && !data.join(file).exists()) {
         return Err(format!("{} was deleted", file.display()));
@@ -196,8 +196,8 @@ fn save(backup: &Path, datadir: &Path) -> Result<serde_json::Value, String> {
     command(&["snapshot", "save", backup.to_str().unwrap(), "--datadir"], datadir)
 }
 
-/// Passes a success on, and turns an error that names the damaged file and the next step into
-/// `None`.
+/// Returns the value of a successful operation, or `None` for an error that names the damaged file
+/// and the next step. Any other error fails the case.
 fn accept<T>(case: &Case, operation: &str, result: Result<T, String>) -> Result<Option<T>, String> {
     match result {
         Ok(value) => Ok(Some(value)),

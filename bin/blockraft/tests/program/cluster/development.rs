@@ -1,4 +1,5 @@
-//! Methods of test suites on a cluster: any member takes them, and has the result when it answers.
+//! Tests of the test methods on a cluster: any member accepts them, and has applied their effect
+//! when it responds.
 
 use crate::cluster::harness::{
     Devnet, assert_same_chain, block_number, call, eventually, free_ports, quantity, run,
@@ -16,10 +17,11 @@ use std::time::Duration;
 const PATIENCE: Duration = Duration::from_secs(20);
 const STEP_COUNT: usize = 150;
 
+/// Calls an RPC method and returns its result. Panics on an error.
 async fn ask(client: &HttpClient, method: &str, params: Value) -> Value {
     let Value::Array(list) = params else { unreachable!("a list of arguments") };
     match call(client, method, list.clone()).await {
-        Ok(answer) => answer,
+        Ok(result) => result,
         Err(error) => panic!("{method} {list:?}: {error}"),
     }
 }
@@ -41,7 +43,7 @@ async fn edit(client: &HttpClient, rng: &mut SmallRng) {
     assert_eq!(block_number(client).await, before);
 }
 
-/// Sends a transaction of an account without a key, and reads its receipt.
+/// Sends a transaction from an impersonated account, and checks its receipt.
 async fn send(client: &HttpClient, rng: &mut SmallRng) {
     let [from, to] = [random_address(rng), random_address(rng)];
     ask(client, "hardhat_setBalance", json!([from, "0xde0b6b3a7640000"])).await;
@@ -78,7 +80,7 @@ async fn every_member_serves_dev_rpc_methods() {
     let mut snapshots = Vec::<(Value, Value)>::new();
     for _ in 0..STEP_COUNT {
         let client = clients.choose(&mut rng).unwrap();
-        // A command that changes nothing: this member has what the others were asked for.
+        // This no-op command makes the member apply all commands that were sent to other members.
         ask(client, "evm_increaseTime", json!([0])).await;
         match rng.random_range(0..8) {
             0..2 => edit(client, &mut rng).await,
@@ -90,9 +92,9 @@ async fn every_member_serves_dev_rpc_methods() {
                 snapshots.push((id, block));
             }
             6 => {
-                let at = rng.random_range(0..=snapshots.len());
-                let Some((id, block)) = snapshots.get(at).cloned() else { continue };
-                snapshots.truncate(at);
+                let index = rng.random_range(0..=snapshots.len());
+                let Some((id, block)) = snapshots.get(index).cloned() else { continue };
+                snapshots.truncate(index);
                 assert_eq!(ask(client, "evm_revert", json!([id])).await, true);
                 assert_eq!(ask(client, "evm_revert", json!([id])).await, false);
                 let latest = ask(client, "eth_getBlockByNumber", json!(["latest", false])).await;
@@ -113,7 +115,7 @@ async fn every_member_serves_dev_rpc_methods() {
     }
     assert_same_chain(&clients).await;
 
-    // A member that starts again has it all from its disk and the log.
+    // A restarted member recovers all changes from its disk and the log.
     let balance = json!([random_address(&mut rng), "0x7"]);
     ask(&clients[0], "anvil_setBalance", balance.clone()).await;
     let leader = net.leader;
@@ -121,8 +123,9 @@ async fn every_member_serves_dev_rpc_methods() {
     net.node(leader).restart();
     eventually("it is back with the change", PATIENCE, async || {
         let client = net.nodes.iter().find(|node| node.id == leader)?.client();
-        let has = call(&client, "eth_getBalance", vec![balance[0].clone(), json!("latest")]).await;
-        (has.ok()? == balance[1]).then_some(())
+        let actual_balance =
+            call(&client, "eth_getBalance", vec![balance[0].clone(), json!("latest")]).await;
+        (actual_balance.ok()? == balance[1]).then_some(())
     })
     .await;
     ask(&clients[1], "evm_mine", json!([])).await;

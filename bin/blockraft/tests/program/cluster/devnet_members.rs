@@ -1,4 +1,4 @@
-//! A devnet looks after its members, however they were started.
+//! Tests that a devnet supervises its members, however they were started.
 
 use super::harness::{blockraft, free_ports, run, signal};
 use blockraft_test_support::{NodeProcess, RpcClient, http_get, until, wait_for_pid};
@@ -13,7 +13,7 @@ fn start(folder: &Path, line: &str) -> NodeProcess {
     NodeProcess::spawn_graceful(command.current_dir(folder))
 }
 
-/// Returns the messages of a command line that fails.
+/// Runs a command line that must fail, and returns its standard error.
 fn refusal(folder: &Path, line: &str) -> String {
     let mut process = start(folder, line);
     assert!(!process.wait_for_exit().success(), "{line}");
@@ -25,13 +25,15 @@ fn wait_until_ready(process: &mut NodeProcess, port: u16) {
     process.wait_until(|_| http_get(&url).ok().filter(|(status, _)| *status == 200)).unwrap();
 }
 
-/// Returns whether a node serves a test method without a key, and with the devnet's.
+/// Returns whether a node serves a test method without a key, and whether it does so with the
+/// devnet's test key.
 fn test_method_access(port: u16) -> [bool; 2] {
     let node = RpcClient::local(port);
     [&node, &node.with_path(KEY)].map(|it| it.try_call("anvil_getAutomine", json!([])).is_ok())
 }
 
-/// Kills a process of node 1, and returns the arguments of the command that the devnet prints.
+/// Kills a process of node 1, and returns the arguments of the restart command that the devnet
+/// prints.
 fn kill(devnet: &NodeProcess, pid: u32) -> String {
     let known = devnet.stderr().len();
     signal(pid, "KILL");
@@ -80,9 +82,9 @@ fn restarted_member_keeps_its_guard_and_is_watched_and_stopped_by_its_devnet() {
     let outputs = [devnet.output(), restarted.output(), keyless.output()];
     assert!(files.map(Result::unwrap).iter().chain(&outputs).all(|text| !text.contains(KEY)));
 
-    // Without a running devnet, the directory tells that there was a key.
-    let mut alone = start(folder, &restart);
-    alone.wait_for_rpc(port);
+    // Without a running devnet, the directory records that a key was set.
+    let mut standalone = start(folder, &restart);
+    standalone.wait_for_rpc(port);
     assert_eq!(test_method_access(port), [false, false]);
 }
 

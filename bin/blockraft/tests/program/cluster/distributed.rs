@@ -1,5 +1,5 @@
-//! Blocks that several members ran together, under kills and pauses: equal on every member, and
-//! equal to what running them serially on a fresh state gives.
+//! Tests of distributed execution while members are killed and paused. The blocks must be equal on
+//! every member, and must match serial execution on a fresh state.
 
 mod partitions;
 
@@ -25,14 +25,15 @@ use std::{
 
 const SENDERS: usize = 16;
 
-/// `balances[caller] -= arg1; balances[arg0] += arg1`, with the balances in the mapping of slot 0.
+/// Token bytecode: `balances[caller] -= arg1; balances[arg0] += arg1`, with the balances in the
+/// mapping of slot 0.
 const TOKEN: &str =
     "33600052600060205260406000208054602435900390556004356000526040600020805460243501905500";
-/// Hashes for a while, then `slot[arg0 % 2] += 1` and a log. Arguments never repeat, so the planner
-/// cannot predict the conflicts.
+/// Bytecode that hashes in a loop, then performs `slot[arg0 % 2] += 1` and emits a log. Arguments
+/// never repeat, so the planner cannot predict the conflicts.
 const POOL: &str =
     "60ff5b6020600020600052600190038060025750 600435600116 8054600101 9055 60206000a000";
-/// Hashes for a while, then `slot[caller] += 1`. No calls conflict.
+/// Bytecode that hashes in a loop, then performs `slot[caller] += 1`. Its calls never conflict.
 pub(crate) const LOOP: &str = "60ff5b6020600020600052600190038060025750335460010133 5500";
 
 #[tokio::test(flavor = "multi_thread")]
@@ -62,16 +63,16 @@ async fn run(members: usize) {
     let extra = ["--block-time", "0.1", "--accounts", &accounts];
     let mut net = Devnet::start_many(members as u16, dir.path(), &extra, &settings);
     let load = Load::start(&net).await;
-    let calm = async |load: &Load| {
+    let wait_for_progress = async |load: &Load| {
         let goal = load.count() + 150;
         eventually("the load goes on", Duration::from_secs(60), async || {
             (load.count() >= goal).then_some(())
         })
         .await;
     };
-    calm(&load).await;
+    wait_for_progress(&load).await;
     if members > 1 {
-        // Now, since a process that is killed takes its counters along.
+        // This is checked before any kill, because a kill resets the process's counters.
         eventually("others run units", Duration::from_secs(60), async || {
             net.nodes.iter().any(|node| metric(&node.url, ANSWERED) > 0).then_some(())
         })
@@ -82,9 +83,9 @@ async fn run(members: usize) {
         let follower = net.nodes.iter().map(|n| n.id).find(|id| *id != leader);
         if let Some(follower) = follower {
             pause(net.node(follower).pid, Duration::from_millis(700)).await;
-            calm(&load).await;
+            wait_for_progress(&load).await;
             net.node(follower).kill();
-            calm(&load).await;
+            wait_for_progress(&load).await;
             net.node(follower).restart();
         }
         if round == 0 && members > 1 {
@@ -93,7 +94,7 @@ async fn run(members: usize) {
             net.node(leader).kill();
             net.node(leader).restart();
         }
-        calm(&load).await;
+        wait_for_progress(&load).await;
     }
     let acknowledged = load.stop().await;
     println!("{members} members: {acknowledged} transactions");
@@ -104,22 +105,23 @@ async fn run(members: usize) {
     let datadirs: Vec<PathBuf> = net.nodes.iter().map(|n| n.datadir.clone()).collect();
     net.stop();
     for datadir in datadirs {
-        let replayed = replay::serially(&datadir);
-        assert!(replayed.height >= target, "{replayed:?}");
-        assert!(replayed.transactions >= acknowledged, "{replayed:?}, {acknowledged} acknowledged");
+        let report = replay::serially(&datadir);
+        assert!(report.height >= target, "{report:?}");
+        assert!(report.transactions >= acknowledged, "{report:?}, {acknowledged} acknowledged");
     }
 }
 
-/// Units that others ran in time.
+/// The metric that counts work units which other members executed in time.
 pub(crate) const ANSWERED: &str = r#"blockraft_execution_units_total{event="answered"}"#;
 
-/// SIGSTOP, and SIGCONT after a while.
-async fn pause(pid: u32, time: Duration) {
+/// Suspends a process with SIGSTOP, and resumes it after `duration`.
+async fn pause(pid: u32, duration: Duration) {
     signal(pid, "STOP");
-    tokio::time::sleep(time).await;
+    tokio::time::sleep(duration).await;
     signal(pid, "CONT");
 }
 
+/// Waits until all members agree on a leader, and returns its id.
 pub(crate) async fn leader(net: &Devnet) -> u64 {
     let clients: Vec<HttpClient> = net.nodes.iter().map(|n| n.client()).collect();
     eventually("all agree on a leader", Duration::from_secs(20), async || {
@@ -132,7 +134,8 @@ pub(crate) async fn leader(net: &Devnet) -> u64 {
     .await
 }
 
-/// Waits until everything is in blocks, and all nodes have what the highest has then.
+/// Waits until all pools are empty and every node has reached the highest head at that time.
+/// Returns that height.
 async fn settled(clients: &[HttpClient]) -> u64 {
     for client in clients {
         eventually("the pool empties", Duration::from_secs(30), async || {
@@ -154,7 +157,7 @@ async fn settled(clients: &[HttpClient]) -> u64 {
     target
 }
 
-/// A counter of `GET /metrics`; 0 where it is not there yet.
+/// Returns a counter from `GET /metrics`, or 0 if it is not exported yet.
 pub(crate) fn metric(url: &str, name: &str) -> u64 {
     let (_, text) = http_get(&format!("{url}/metrics")).unwrap();
     let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
@@ -207,6 +210,7 @@ impl Load {
     }
 }
 
+/// One account of the background load, which sends its transactions in nonce order.
 struct Sender {
     key: PrivateKeySigner,
     index: usize,
@@ -225,10 +229,10 @@ impl Sender {
         }
     }
 
-    /// Ether and tokens to a hub and to other senders, calls that meet, calls that do not, and some
-    /// that fail for lack of gas.
+    /// Returns the next signed transaction. The mix has ether and token transfers to a hub and to
+    /// other senders, conflicting and independent calls, and some calls that run out of gas.
     fn next(&self) -> String {
-        let [token, pool, own] = self.contracts;
+        let [token, pool, independent] = self.contracts;
         let hub = Address::repeat_byte(0x77);
         let other = self.everybody[(self.index * 7 + self.nonce as usize) % self.everybody.len()];
         let tokens = |to: Address| call_data(&[to.into_word(), B256::with_last_byte(3)]);
@@ -238,7 +242,7 @@ impl Sender {
             2 => (token, tokens(hub), 0),
             3 | 4 => (token, tokens(other), 0),
             5 | 6 => (pool, call_data(&[keccak256(format!("{} {}", self.index, self.nonce))]), 0),
-            _ => (own, call_data(&[]), 0),
+            _ => (independent, call_data(&[]), 0),
         };
         sign(&self.key, self.nonce, TxKind::Call(to), data, value)
     }
@@ -250,13 +254,14 @@ pub(crate) fn call_data(words: &[B256]) -> Bytes {
     data.into()
 }
 
-/// Creation code that leaves this code.
+/// Returns init code that deploys the hexadecimal runtime bytecode `code`.
 pub(crate) fn deployment(code: &str) -> Bytes {
     let code = hex::decode(code.replace(' ', "")).unwrap();
     let header = [0x60, code.len() as u8, 0x80, 0x60, 0x0b, 0x60, 0, 0x39, 0x60, 0, 0xf3];
     [&header[..], &code].concat().into()
 }
 
+/// Returns a signed transaction as hexadecimal bytes. Every eleventh nonce gets a low gas limit.
 pub(crate) fn sign(
     key: &PrivateKeySigner,
     nonce: u64,
@@ -279,7 +284,7 @@ pub(crate) fn sign(
     hex::encode_prefixed(TxEnvelope::from(tx.into_signed(signature)).encoded_2718())
 }
 
-/// Sends until some node has acknowledged it.
+/// Sends a raw transaction to the nodes in turn, until one acknowledges it.
 async fn send(clients: &[HttpClient], attempt: usize, raw: &str) {
     for attempt in attempt.. {
         let client = &clients[attempt % clients.len()];

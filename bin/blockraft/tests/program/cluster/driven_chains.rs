@@ -1,4 +1,4 @@
-//! Copies of a chain that a consensus client drives: a following cluster, and an export.
+//! Tests that follow or export a chain whose blocks a consensus client drives.
 
 use crate::cluster::{
     engine_api::authorized,
@@ -15,7 +15,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 const NO_DRAIN: [(&str, &str); 1] = [("BLOCKRAFT_DRAIN", "0")];
 const GENESIS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../genesis/dev.json");
 
-/// A single node with its consensus client.
+/// A single-node chain whose blocks the test builds through the Engine API.
 struct DrivenChain {
     net: Devnet,
     engine_url: String,
@@ -46,7 +46,7 @@ impl DrivenChain {
     async fn build(&mut self, parent: usize, count: usize) {
         let engine = authorized(&self.engine_url, &self.secret);
         let genesis = self.hashes[0].clone();
-        let choose = async |head: &Value, attributes: Value| {
+        let update_forkchoice = async |head: &Value, attributes: Value| {
             let state = json!({ "headBlockHash": head, "safeBlockHash": genesis, "finalizedBlockHash": genesis });
             call(&engine, "engine_forkchoiceUpdatedV3", vec![state, attributes]).await.unwrap()
         };
@@ -57,10 +57,10 @@ impl DrivenChain {
                 "timestamp": format!("{:#x}", self.timestamp), "prevRandao": B256::ZERO, "withdrawals": [],
                 "suggestedFeeRecipient": Address::ZERO, "parentBeaconBlockRoot": B256::ZERO,
             });
-            let id = choose(&self.hashes[number], attributes).await["payloadId"].take();
+            let id = update_forkchoice(&self.hashes[number], attributes).await["payloadId"].take();
             let mut built = call(&engine, "engine_getPayloadV5", vec![id]).await.unwrap();
             self.hashes.push(built["executionPayload"]["blockHash"].take());
-            choose(&self.hashes[number + 1], Value::Null).await;
+            update_forkchoice(&self.hashes[number + 1], Value::Null).await;
         }
         assert_eq!(head(&self.net.nodes[0]).await, self.hashes[parent + count]);
     }
@@ -92,7 +92,7 @@ async fn replica_cluster_halts_if_its_upstream_reorgs_to_a_block_that_a_majority
         until_same_head(node, &upstream.net.nodes[0]).await;
     }
 
-    let kept = head(net.node(1)).await;
+    let halted_head = head(net.node(1)).await;
     upstream.build(2, upstream.hashes.len()).await;
     for node in &net.nodes {
         let has_halted = async || {
@@ -100,7 +100,7 @@ async fn replica_cluster_halts_if_its_upstream_reorgs_to_a_block_that_a_majority
             status["follow"]["fault"].as_str()?.contains("forks off too deep").then_some(())
         };
         eventually("the cluster halts", PATIENCE, has_halted).await;
-        assert_eq!(head(node).await, kept);
+        assert_eq!(head(node).await, halted_head);
     }
 }
 

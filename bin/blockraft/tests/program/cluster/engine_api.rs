@@ -1,5 +1,5 @@
-//! The Engine API of a devnet: one port and one secret, and blocks only at a consensus client's
-//! word.
+//! Tests of a devnet's Engine API. It is configured with one port and one secret, and builds blocks
+//! only when a consensus client requests them.
 
 use crate::cluster::{
     distributed::{ANSWERED, LOOP, call_data, deployment, leader, metric, sign},
@@ -17,6 +17,7 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
+/// Returns an Engine API client with a fresh JWT.
 pub(crate) fn authorized(url: &str, secret: &JwtSecret) -> HttpClient {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs();
     let bearer = HeaderValue::from_str(&format!("Bearer {}", secret.token(now))).unwrap();
@@ -41,7 +42,7 @@ async fn engine_api_devnet_builds_blocks_only_for_the_consensus_client() {
         let engine = authorized(&url, &secret);
         let methods = call(&engine, "engine_exchangeCapabilities", vec![json!([])]).await.unwrap();
         assert!(methods.as_array().unwrap().contains(&json!("engine_newPayloadV4")));
-        // Admitted by the cluster, and in no block until a client asks for one.
+        // The transaction is admitted, but stays pending until a client requests a block.
         assert_eq!(block_number(&node.client()).await, Some(0));
     }
     let engine = authorized(&format!("http://127.0.0.1:{}", port + 1), &secret);
@@ -72,12 +73,12 @@ async fn engine_api_devnet_builds_blocks_only_for_the_consensus_client() {
     assert_eq!(block_number(&net.nodes[1].client()).await, Some(1));
 }
 
-/// A devnet whose blocks are always shared out, with its consensus client.
+/// A devnet that always distributes execution, and for which the test acts as consensus client.
 struct EngineDevnet {
     net: Devnet,
     port: u16,
     secret: JwtSecret,
-    /// The next block's.
+    /// The timestamp of the last built block. Each build increments it.
     timestamp: u64,
 }
 
@@ -95,7 +96,7 @@ impl EngineDevnet {
         authorized(&format!("http://127.0.0.1:{}", u64::from(self.port) + id - 1), &self.secret)
     }
 
-    /// A block that a node makes out of the pool, on its head.
+    /// Makes node `id` build a block from the pool on its head, and returns the payload envelope.
     async fn build(&mut self, id: u64) -> Value {
         let engine = self.engine(id);
         let latest = vec!["latest".into(), false.into()];
@@ -111,29 +112,32 @@ impl EngineDevnet {
         call(&engine, "engine_getPayloadV5", vec![updated["payloadId"].clone()]).await.unwrap()
     }
 
-    /// Names a block to a node, which has not seen it. How long the answer took.
+    /// Sends `engine_newPayload` to a node that has not seen the block, and returns the response
+    /// time.
     async fn name(&self, id: u64, built: &Value) -> Duration {
         let requests = built["executionRequests"].clone();
         let payload = built["executionPayload"].clone();
         let params = vec![payload, json!([]), json!(B256::ZERO), requests];
-        let began = Instant::now();
+        let started_at = Instant::now();
         let status = call(&self.engine(id), "engine_newPayloadV4", params).await.unwrap();
         assert_eq!(status["status"], "VALID", "{status}");
-        began.elapsed()
+        started_at.elapsed()
     }
 
-    /// Makes it the head, and waits until some nodes have it.
-    async fn adopt(&self, id: u64, built: &Value, everybody: &[u64]) {
+    /// Makes the block the head through node `id`, and waits until the nodes in `awaited_ids` have
+    /// it.
+    async fn adopt(&self, id: u64, built: &Value, awaited_ids: &[u64]) {
         let hash = &built["executionPayload"]["blockHash"];
         let what = "the head moves";
         eventually(what, Duration::from_secs(30), async || {
             let params = vec![state_of(hash)];
-            let answer = call(&self.engine(id), "engine_forkchoiceUpdatedV3", params).await.ok()?;
-            (answer["payloadStatus"]["status"] == "VALID").then_some(())
+            let response =
+                call(&self.engine(id), "engine_forkchoiceUpdatedV3", params).await.ok()?;
+            (response["payloadStatus"]["status"] == "VALID").then_some(())
         })
         .await;
         let number = quantity(&built["executionPayload"]["blockNumber"]);
-        for id in everybody {
+        for id in awaited_ids {
             let client = self.net.nodes[*id as usize - 1].client();
             eventually("the others follow", Duration::from_secs(30), async || {
                 (block_number(&client).await == Some(number)).then_some(())
@@ -142,7 +146,8 @@ impl EngineDevnet {
         }
     }
 
-    /// A transaction of every account: first it makes a contract, then it calls it.
+    /// Sends one transaction from every account. Nonce 0 deploys a contract, and later nonces call
+    /// it.
     async fn send_from_all(&self, id: u64, nonce: u64) {
         let client = self.net.nodes[id as usize - 1].client();
         for key in &self.net.keys {
@@ -162,51 +167,54 @@ fn state_of(head: &Value) -> Value {
     json!({"headBlockHash": head, "safeBlockHash": B256::ZERO, "finalizedBlockHash": B256::ZERO})
 }
 
-/// Units that this node ran for others.
+/// The metric that counts work units which a node executed for its peers.
 const RUN: &str = "blockraft_execution_units_run_total";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn distributed_payload_execution_survives_a_killed_member() {
     let dir = tempfile::tempdir().unwrap();
     let mut driven = EngineDevnet::start(dir.path());
-    let leading = leader(&driven.net).await;
-    // Asked is one that does not lead.
-    let others: Vec<u64> = (1..=3).filter(|id| *id != leading).collect();
-    let asked = others[0];
+    let leader_id = leader(&driven.net).await;
+    // The payloads are sent to a follower for validation.
+    let others: Vec<u64> = (1..=3).filter(|id| *id != leader_id).collect();
+    let validating = others[0];
     let third = others[1];
     let metric_of = |driven: &EngineDevnet, id: u64, name: &str| {
         metric(&driven.net.nodes[id as usize - 1].url, name)
     };
 
-    // The leader has each block when it is named: what others run from then on is for the node that
-    // is asked. On a machine that does other things too, some of it comes too late to count.
+    // The leader already has each block when `engine_newPayload` is sent, so all later work units
+    // are executed for the validating follower. On a busy machine, some results arrive too late to
+    // count.
     let run =
-        |driven: &EngineDevnet| metric_of(driven, leading, RUN) + metric_of(driven, third, RUN);
+        |driven: &EngineDevnet| metric_of(driven, leader_id, RUN) + metric_of(driven, third, RUN);
     let mut blocks = 0;
     eventually("units are run and come back in time", Duration::from_secs(120), async || {
-        driven.send_from_all(leading, blocks).await;
-        let built = driven.build(leading).await;
+        driven.send_from_all(leader_id, blocks).await;
+        let built = driven.build(leader_id).await;
         let count = built["executionPayload"]["transactions"].as_array().unwrap().len();
         assert_eq!(count, driven.net.keys.len());
-        let ran = run(&driven);
-        let answered = metric_of(&driven, asked, ANSWERED);
-        driven.name(asked, &built).await;
-        driven.adopt(asked, &built, &[1, 2, 3]).await;
+        let executed_before = run(&driven);
+        let responses_before = metric_of(&driven, validating, ANSWERED);
+        driven.name(validating, &built).await;
+        driven.adopt(validating, &built, &[1, 2, 3]).await;
         blocks += 1;
-        (blocks > 2 && run(&driven) > ran && metric_of(&driven, asked, ANSWERED) > answered)
+        (blocks > 2
+            && run(&driven) > executed_before
+            && metric_of(&driven, validating, ANSWERED) > responses_before)
             .then_some(())
     })
     .await;
 
-    // A member falls. It is asked, does not answer, and the block is valid all the same.
-    driven.send_from_all(leading, blocks).await;
-    let built = driven.build(leading).await;
+    // A killed member does not respond to its work units, and the block is still valid.
+    driven.send_from_all(leader_id, blocks).await;
+    let built = driven.build(leader_id).await;
     driven.net.node(third).kill();
-    let took = driven.name(asked, &built).await;
-    assert!(took < Duration::from_secs(5), "a killed member cost {took:?}");
-    driven.adopt(asked, &built, &[leading, asked]).await;
+    let elapsed = driven.name(validating, &built).await;
+    assert!(elapsed < Duration::from_secs(5), "a killed member cost {elapsed:?}");
+    driven.adopt(validating, &built, &[leader_id, validating]).await;
     driven.net.node(third).restart();
-    driven.adopt(asked, &built, &[1, 2, 3]).await;
+    driven.adopt(validating, &built, &[1, 2, 3]).await;
     let clients: Vec<HttpClient> = driven.net.nodes.iter().map(|node| node.client()).collect();
     assert_eq!(assert_same_chain(&clients).await, blocks + 1);
 }
@@ -243,7 +251,7 @@ async fn reorg_deeper_than_the_history_retained_by_a_majority_is_rejected() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn new_payload_returns_a_status_while_its_parent_is_unwound_and_restored() {
-    /// Hashes until 50,000 gas are left, and then reads a slot.
+    /// Bytecode that hashes until 50,000 gas are left, and then reads a slot.
     const SLOW: &str = "5b6120005f205061c3505a115f575f5400";
     let dir = tempfile::tempdir().unwrap();
     let mut driven = EngineDevnet::start(dir.path());

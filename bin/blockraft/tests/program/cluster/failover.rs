@@ -37,7 +37,8 @@ async fn killing_the_leader_under_load_loses_no_transaction() {
         let others: Vec<_> = survivors(&net, &clients, leader);
         let killed = Instant::now();
         net.node(leader).kill();
-        // Blocks of the old leader may still arrive, so the count begins once another member leads.
+        // Blocks of the old leader may still arrive, so the base height is read once another member
+        // leads.
         let before = eventually("another leader", Duration::from_secs(5), async || {
             let status = call(&others[0], "blockraft_status", vec![]).await.ok()?;
             status["leader"].as_u64().filter(|id| *id != leader)?;
@@ -90,8 +91,8 @@ async fn send_until_stopped(
             attempt += 1;
             let client = &clients[attempt % clients.len()];
             match call(client, "eth_sendRawTransaction", vec![raw.clone().into()]).await {
-                Ok(answer) => {
-                    assert_eq!(answer, hash.to_string());
+                Ok(response) => {
+                    assert_eq!(response, hash.to_string());
                     break;
                 }
                 Err(jsonrpsee::core::ClientError::Call(error)) => {
@@ -130,8 +131,9 @@ async fn highest(clients: &[HttpClient]) -> u64 {
     highest
 }
 
-/// Every acknowledged transaction is in exactly one block, on every node. Once the last one of each
-/// account is in a block, all the others must be: an account's nonces run in order.
+/// Asserts that every acknowledged transaction is in exactly one block, on every node. Once the
+/// last one of each account is in a block, all the others must be: an account's nonces run in
+/// order.
 async fn assert_each_has_one_receipt(clients: &[HttpClient], acknowledged: &[B256], last: &[B256]) {
     for client in clients {
         for hash in last {

@@ -1,4 +1,5 @@
-//! Members whose disks fill up: one hands over, and where none has room, writing waits for it.
+//! Tests of full disks: a leader without free space transfers leadership, and if no member has
+//! space, writes wait until it is freed.
 
 use crate::cluster::harness::{Devnet, call, eventually, receipt, transfer};
 use alloy_primitives::Address;
@@ -9,11 +10,11 @@ use std::{
     time::Duration,
 };
 
-/// File systems in memory, unmounted when dropped.
+/// Mounted tmpfs file systems, which are unmounted on drop.
 pub(super) struct Disks(Vec<PathBuf>);
 
 impl Disks {
-    /// `None` where this process may not mount.
+    /// Mounts a tmpfs at each path. Returns `None` if this process is not permitted to mount.
     pub(super) fn mount(paths: Vec<PathBuf>) -> Option<Self> {
         let mut disks = Self(Vec::new());
         for path in paths {
@@ -38,7 +39,7 @@ impl Drop for Disks {
     }
 }
 
-/// Takes the room of a disk but for a few MiB.
+/// Writes a file that leaves only a few MiB free on the disk of `datadir`.
 pub(super) fn fill(datadir: &Path) {
     let free = blockraft_storage::disk_space(datadir).unwrap().free;
     fs::write(datadir.join("filler"), vec![7; (free - (4 << 20)) as usize]).unwrap();
@@ -74,12 +75,12 @@ async fn full_disk_transfers_leadership_and_a_full_cluster_waits_for_space() {
     };
     let mut nonce = 0;
     let error = eventually("writes are refused", Duration::from_secs(60), async || {
-        let answer = send(nonce).await;
-        nonce += u64::from(answer.is_ok());
-        answer.err()
+        let result = send(nonce).await;
+        nonce += u64::from(result.is_ok());
+        result.err()
     })
     .await;
-    // A write that has reached the log of a leader waits there for room on its disk.
+    // A write that has reached the log of a leader waits there for free disk space.
     assert!(error.contains("no leader") || error.contains("outcome unknown"), "{error}");
 
     datadirs.iter().for_each(|datadir| fs::remove_file(datadir.join("filler")).unwrap());

@@ -1,4 +1,4 @@
-//! Warnings, hints, checks and log lines that operators act on.
+//! Tests of the warnings, hints, checks and log lines that operators act on.
 
 use super::harness::{Devnet, blockraft};
 use blockraft_test_support::{Process, RpcClient, free_ports, http_get, until};

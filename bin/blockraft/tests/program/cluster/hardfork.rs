@@ -1,4 +1,4 @@
-//! `blockraft settings set --hardfork` on a running chain.
+//! Tests `blockraft settings set --hardfork` on a running chain.
 
 use super::harness::{CHAIN_ID, Devnet, call, receipt, run};
 use alloy_consensus::{SignableTransaction, TxEnvelope, TxLegacy};
@@ -50,8 +50,11 @@ async fn zero_fee_chain_upgrades_from_istanbul_to_osaka_in_one_block() {
     let upgrade = ["settings", "set", "--hardfork", "osaka", "--free-gas"];
     let refusal = run(&follower.datadir, &upgrade[..4]).unwrap_err();
     assert!(refusal.contains("`--free-gas`"), "{refusal}");
-    let forks = run(&follower.datadir, &upgrade).unwrap()["forks"].take();
-    assert_eq!((&forks["londonBlock"], &forks["petersburgBlock"]), (&json!(2), &Value::Null));
+    let hardforks = run(&follower.datadir, &upgrade).unwrap()["forks"].take();
+    assert_eq!(
+        (&hardforks["londonBlock"], &hardforks["petersburgBlock"]),
+        (&json!(2), &Value::Null)
+    );
 
     let first =
         call(&client, "eth_getBlockByNumber", vec![json!("0x2"), json!(false)]).await.unwrap();
@@ -60,7 +63,7 @@ async fn zero_fee_chain_upgrades_from_istanbul_to_osaka_in_one_block() {
     let code = call(&client, "eth_getCode", vec![json!(HISTORY_STORAGE_ADDRESS), json!("0x2")]);
     assert_ne!(code.await.unwrap(), "0x");
     assert_eq!(run_for_free(&client, &key, 1).await["status"], "0x1");
-    assert_eq!(run(&follower.datadir, &upgrade).unwrap()["forks"], forks);
+    assert_eq!(run(&follower.datadir, &upgrade).unwrap()["forks"], hardforks);
 
     // Block 1 would have Shanghai's fields without London's.
     let refusal = call(&client, "debug_setHead", vec![json!("0x0")]).await.unwrap_err();

@@ -1,4 +1,4 @@
-//! Real processes of the real binary, and a small client for them.
+//! Helpers that run the `blockraft` binary as real processes, and call them over JSON-RPC.
 
 use alloy_consensus::{SignableTransaction, TxEip1559, TxEnvelope};
 use alloy_eips::eip2718::Encodable2718;
@@ -20,33 +20,36 @@ use std::{
 
 pub(crate) use blockraft_test_support::{eventually, free_ports, signal};
 
-/// The binary under test.
+/// Path of the binary under test.
 pub(crate) const BLOCKRAFT: &str = env!("CARGO_BIN_EXE_blockraft");
 /// Chain id of the built-in genesis.
 pub(crate) const CHAIN_ID: u64 = 1337;
 
-/// A `blockraft devnet` with its nodes.
+/// A running `blockraft devnet` process and its nodes.
 pub(crate) struct Devnet {
     pub(crate) nodes: Vec<Node>,
     parent: NodeProcess,
     pub(crate) keys: Vec<PrivateKeySigner>,
+    /// The id of the leader at startup.
     pub(crate) leader: u64,
     /// The cluster address; `None` for releases without one.
     pub(crate) cluster_url: Option<String>,
 }
 
-/// One node of it. A node that the test restarted is the test's own child.
+/// One node of a [`Devnet`]. Once the test has restarted it, it is a child process of the test.
 pub(crate) struct Node {
     pub(crate) id: u64,
     pub(crate) url: String,
     pub(crate) raft: String,
     pub(crate) datadir: PathBuf,
     pub(crate) pid: u32,
+    /// Environment variables for the next start.
     pub(crate) settings: Vec<(String, String)>,
+    /// The node's process, if the test started it instead of the devnet.
     restarted: Option<Process>,
 }
 
-/// The binary with arguments and no inherited settings.
+/// Returns a command for the binary under test, which inherits no environment variable but `PATH`.
 pub(crate) fn blockraft(args: &[&str]) -> Command {
     let mut command = isolated(Path::new(BLOCKRAFT));
     command.args(args);
@@ -72,23 +75,27 @@ pub(crate) fn run(datadir: &Path, args: &[&str]) -> Result<Value, String> {
 
 impl Devnet {
     /// Starts three nodes and waits until they are ready.
-    pub(crate) fn start(datadir: &Path, extra: &[&str]) -> Self {
-        Self::start_with(datadir, extra, &[])
+    pub(crate) fn start(datadir: &Path, extra_flags: &[&str]) -> Self {
+        Self::start_with(datadir, extra_flags, &[])
     }
 
-    /// Starts three nodes, passing `settings` to each as environment variables.
-    pub(crate) fn start_with(datadir: &Path, extra: &[&str], settings: &[(&str, &str)]) -> Self {
-        Self::start_many(3, datadir, extra, settings)
+    /// Starts three nodes, each with the environment variables `env_vars`.
+    pub(crate) fn start_with(
+        datadir: &Path,
+        extra_flags: &[&str],
+        env_vars: &[(&str, &str)],
+    ) -> Self {
+        Self::start_many(3, datadir, extra_flags, env_vars)
     }
 
-    /// Starts `count` nodes, at most five.
+    /// Starts `count` nodes of the binary under test.
     pub(crate) fn start_many(
         count: u16,
         datadir: &Path,
-        extra: &[&str],
-        settings: &[(&str, &str)],
+        extra_flags: &[&str],
+        env_vars: &[(&str, &str)],
     ) -> Self {
-        Self::start_program(Path::new(BLOCKRAFT), count, datadir, extra, settings)
+        Self::start_program(Path::new(BLOCKRAFT), count, datadir, extra_flags, env_vars)
     }
 
     /// Starts `count` nodes of `program`, which may be any release.
@@ -96,8 +103,8 @@ impl Devnet {
         program: &Path,
         count: u16,
         datadir: &Path,
-        extra: &[&str],
-        settings: &[(&str, &str)],
+        extra_flags: &[&str],
+        env_vars: &[(&str, &str)],
     ) -> Self {
         let port = free_ports(2 * count);
         let rpc = port.to_string();
@@ -108,8 +115,8 @@ impl Devnet {
                 .args(["--nodes", &count.to_string()])
                 .arg("--datadir")
                 .arg(datadir)
-                .args(extra)
-                .envs(settings.iter().copied()),
+                .args(extra_flags)
+                .envs(env_vars.iter().copied()),
         );
         let banner = parent.wait_for_banner().unwrap();
         let text = |value: &Value| value.as_str().expect("a string").to_owned();
@@ -119,7 +126,7 @@ impl Devnet {
             raft: text(&node["raft"]),
             datadir: text(&node["datadir"]).into(),
             pid: node["pid"].as_u64().expect("a pid") as u32,
-            settings: settings.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect(),
+            settings: env_vars.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect(),
             restarted: None,
         });
         let keys = banner["accounts"].as_array().expect("accounts").iter();
@@ -132,7 +139,8 @@ impl Devnet {
         }
     }
 
-    /// Starts one more node, which no other one knows of: the others' genesis, its own addresses.
+    /// Starts an additional node that is not a member of the cluster. It has the devnet's genesis
+    /// and new addresses.
     pub(crate) fn start_stranger(&mut self, id: u64, datadir: PathBuf) -> &Node {
         let port = free_ports(2);
         let [rpc, raft] = [port, port + 1].map(|port| format!("127.0.0.1:{port}"));
@@ -146,12 +154,20 @@ impl Devnet {
         );
         let pid = child.id();
         let url = format!("http://{rpc}");
-        let settings = Vec::new();
-        self.nodes.push(Node { id, url, raft, datadir, pid, settings, restarted: Some(child) });
+        let env_vars = Vec::new();
+        self.nodes.push(Node {
+            id,
+            url,
+            raft,
+            datadir,
+            pid,
+            settings: env_vars,
+            restarted: Some(child),
+        });
         self.nodes.last().expect("it was just pushed")
     }
 
-    /// The node with this id.
+    /// Returns the node with this id.
     pub(crate) fn node(&mut self, id: u64) -> &mut Node {
         self.nodes.iter_mut().find(|n| n.id == id).expect("a node of the devnet")
     }
@@ -166,7 +182,7 @@ impl Devnet {
         self.interrupt();
     }
 
-    /// Ctrl-C, and what came of it.
+    /// Sends SIGINT to the devnet process, and returns its exit status.
     pub(crate) fn interrupt(&mut self) -> ExitStatus {
         self.parent.stop("INT")
     }
@@ -192,7 +208,8 @@ impl Node {
         }
     }
 
-    /// SIGTERM, and this release in its place. Returns when it is ready.
+    /// Stops the node with SIGTERM, restarts it with the binary under test, and waits until it
+    /// knows a leader.
     pub(crate) async fn replace(&mut self) {
         self.stop().await;
         self.restart();
@@ -204,24 +221,24 @@ impl Node {
         .await;
     }
 
-    /// A setting for the next start, as an environment variable.
+    /// Sets an environment variable for the node's next start.
     pub(crate) fn set(&mut self, name: &str, value: String) {
         self.settings.retain(|(known, _)| known != name);
         self.settings.push((name.to_owned(), value));
     }
 
-    /// SIGTERM to a node that this test started, and what came of it.
+    /// Sends SIGTERM to a node that this test started, and returns its exit status.
     pub(crate) fn terminate(&mut self) -> ExitStatus {
         signal(self.pid, "TERM");
         self.ended()
     }
 
-    /// Waits until a node that this test started has ended.
+    /// Waits until a node that this test started has exited.
     pub(crate) fn ended(&mut self) -> ExitStatus {
         self.restarted.as_mut().expect("a node of this test").wait_for_exit()
     }
 
-    /// Starts the node again, as the devnet tells its user to.
+    /// Starts the node again from its `node.toml`, as a devnet's user would.
     pub(crate) fn restart(&mut self) {
         self.restart_as(Path::new(BLOCKRAFT));
     }
@@ -243,23 +260,23 @@ impl Node {
         self.restarted = Some(child);
     }
 
-    /// A client of this node.
+    /// Returns an HTTP client for this node.
     pub(crate) fn client(&self) -> HttpClient {
         client(&self.url)
     }
 }
 
-/// A client of any node.
+/// Returns an HTTP client for `url` with a request timeout of 15 seconds.
 pub(crate) fn client(url: &str) -> HttpClient {
     client_with(url, Duration::from_secs(15))
 }
 
-/// A client that waits so long for each answer.
+/// Returns an HTTP client for `url` with the given request timeout.
 pub(crate) fn client_with(url: &str, timeout: Duration) -> HttpClient {
     HttpClientBuilder::default().request_timeout(timeout).build(url).expect("an HTTP address")
 }
 
-/// A signed transfer of one wei.
+/// Signs a transfer of one wei, and returns its hash and hexadecimal bytes.
 pub(crate) fn transfer(key: &PrivateKeySigner, nonce: u64, to: Address) -> (B256, String) {
     let tx = TxEip1559 {
         chain_id: CHAIN_ID,
@@ -274,14 +291,14 @@ pub(crate) fn transfer(key: &PrivateKeySigner, nonce: u64, to: Address) -> (B256
     signed(key, tx)
 }
 
-/// The hash of a transaction, and its signed bytes.
+/// Signs a transaction, and returns its hash and hexadecimal bytes.
 pub(crate) fn signed(key: &PrivateKeySigner, tx: TxEip1559) -> (B256, String) {
     let signature = key.sign_hash_sync(&tx.signature_hash()).expect("a local key signs");
     let envelope = TxEnvelope::from(tx.into_signed(signature));
     (*envelope.tx_hash(), format!("0x{}", alloy_primitives::hex::encode(envelope.encoded_2718())))
 }
 
-/// One call.
+/// Calls a JSON-RPC method with positional parameters.
 pub(crate) async fn call(
     client: &HttpClient,
     method: &str,
@@ -294,13 +311,13 @@ pub(crate) async fn call(
     client.request(method, array).await
 }
 
-/// A block's number from its hexadecimal form.
+/// Parses a hexadecimal JSON-RPC quantity.
 pub(crate) fn quantity(value: &Value) -> u64 {
     u64::from_str_radix(value.as_str().expect("a quantity").trim_start_matches("0x"), 16)
         .expect("hexadecimal")
 }
 
-/// The receipt of a transaction at one node, once it is there.
+/// Waits until a node has the receipt of a transaction, and returns it.
 pub(crate) async fn receipt(client: &HttpClient, hash: B256) -> Value {
     eventually(&format!("receipt of {hash}"), TIMEOUT, async || {
         call(client, "eth_getTransactionReceipt", vec![hash.to_string().into()])
@@ -311,12 +328,13 @@ pub(crate) async fn receipt(client: &HttpClient, hash: B256) -> Value {
     .await
 }
 
-/// The head's number at one node.
+/// Returns a node's latest block number, or `None` if the request fails.
 pub(crate) async fn block_number(client: &HttpClient) -> Option<u64> {
     call(client, "eth_blockNumber", vec![]).await.ok().as_ref().map(quantity)
 }
 
-/// Asserts that all nodes have the same block at every height up to the lowest head.
+/// Asserts that all nodes have the same block at every height up to the lowest head, and returns
+/// that head's number.
 pub(crate) async fn assert_same_chain(clients: &[HttpClient]) -> u64 {
     let mut lowest = u64::MAX;
     for client in clients {

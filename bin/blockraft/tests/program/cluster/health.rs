@@ -9,14 +9,14 @@ use jsonrpsee::core::ClientError;
 use serde_json::Value;
 use std::time::Duration;
 
-/// Whether a node says that it is ready for clients, and at which block it is; `None` where it does
-/// not answer.
+/// Returns whether a node reports that it is ready, and its block number. Returns `None` if it does
+/// not respond.
 async fn standing(node: &Node) -> Option<(bool, u64)> {
     let client = node.client();
     let status = call(&client, "blockraft_status", vec![]).await.ok()?;
     let syncing = call(&client, "eth_syncing", vec![]).await.ok()?;
     let is_ready = !status["leader"].is_null() && status["syncing"].is_null();
-    // Both come from one source; the block may be a newer one.
+    // Both methods report the same state, although the second may see a newer block.
     assert!(!is_ready || syncing == Value::Bool(false), "{status} but {syncing}");
     Some((is_ready, status["blockNumber"].as_u64()?))
 }
@@ -25,17 +25,17 @@ async fn standing(node: &Node) -> Option<(bool, u64)> {
 async fn returning_member_is_ready_only_after_catching_up() {
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start(dir.path(), &["--block-time", "0.05"]);
-    let away = net.nodes.iter().map(|n| n.id).find(|id| *id != net.leader).unwrap();
+    let absent = net.nodes.iter().map(|n| n.id).find(|id| *id != net.leader).unwrap();
     let leader = net.node(net.leader).client();
-    net.node(away).kill();
+    net.node(absent).kill();
     let before = block_number(&leader).await.unwrap();
     eventually("the others go on", Duration::from_secs(30), async || {
         block_number(&leader).await.filter(|n| *n > before + 150)
     })
     .await;
     let missed = block_number(&leader).await.unwrap();
-    net.node(away).restart();
-    let node = &*net.node(away);
+    net.node(absent).restart();
+    let node = &*net.node(absent);
     let ready_at = eventually("it is ready again", Duration::from_secs(30), async || {
         standing(node).await.filter(|(is_ready, _)| *is_ready).map(|(_, block)| block)
     })
@@ -52,10 +52,10 @@ async fn leader_without_quorum_reports_an_unknown_transaction_outcome() {
     let (hash, raw) = transfer(&net.keys[0], 0, Address::repeat_byte(5));
     others.iter().for_each(|pid| signal(*pid, "STOP"));
     let leader = &*net.node(net.leader);
-    let answer = call(&leader.client(), "eth_sendRawTransaction", vec![raw.clone().into()]).await;
+    let response = call(&leader.client(), "eth_sendRawTransaction", vec![raw.clone().into()]).await;
     let (is_ready, _) = standing(leader).await.unwrap();
     others.iter().for_each(|pid| signal(*pid, "CONT"));
-    let Err(ClientError::Call(error)) = answer else { panic!("answered with {answer:?}") };
+    let Err(ClientError::Call(error)) = response else { panic!("answered with {response:?}") };
     assert!(error.message().starts_with("outcome unknown"), "{error}");
     assert_eq!((error.code(), is_ready), (-32002, false));
     // Resubmitting the transaction returns its hash, whatever the outcome of the first attempt.
@@ -64,7 +64,7 @@ async fn leader_without_quorum_reports_an_unknown_transaction_outcome() {
     assert_eq!(again, hash.to_string());
 }
 
-/// Exit code and output of `blockraft status --ready`.
+/// Returns the exit code and output of `blockraft status --ready`.
 fn ready(node: &Node) -> (Option<i32>, String) {
     let output = blockraft(&["status", "--ready", "--rpc", &node.url]).output().unwrap();
     (output.status.code(), String::from_utf8(output.stdout).unwrap())
@@ -75,27 +75,27 @@ async fn status_ready_flag_matches_the_readyz_endpoint() {
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start_many(1, dir.path(), &[], &[]);
     let node = net.node(1);
-    let patience = Duration::from_secs(30);
+    let timeout = Duration::from_secs(30);
     for (namespaces, when_ready, when_stopping) in [
         ("eth,blockraft", "Node 1 (leader)", "Node 1 (leader)"),
         ("eth", "ready\n", "not ready: this node is stopping\n"),
     ] {
         node.kill();
-        eventually("no answer", patience, async || (ready(node).0 == Some(2)).then_some(())).await;
+        eventually("no answer", timeout, async || (ready(node).0 == Some(2)).then_some(())).await;
         node.set("BLOCKRAFT_HTTP_API", namespaces.to_owned());
         node.set("BLOCKRAFT_DRAIN", "600".to_owned());
         node.restart();
-        let says = |code, text| {
-            let said = ready(node);
-            (said.0 == Some(code) && said.1.starts_with(text)).then_some(())
+        let reports = |code, text| {
+            let output = ready(node);
+            (output.0 == Some(code) && output.1.starts_with(text)).then_some(())
         };
-        eventually("it is ready", patience, async || says(0, when_ready)).await;
+        eventually("it is ready", timeout, async || reports(0, when_ready)).await;
         signal(node.pid, "TERM");
-        eventually("it drains", patience, async || says(5, when_stopping)).await;
+        eventually("it drains", timeout, async || reports(5, when_stopping)).await;
     }
 }
 
-/// A gauge of `GET /metrics`.
+/// Returns a gauge from `GET /metrics`.
 fn gauge(node: &Node, name: &str) -> f64 {
     let (_, text) = http_get(&format!("{}/metrics", node.url)).unwrap();
     let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));

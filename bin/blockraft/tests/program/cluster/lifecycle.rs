@@ -1,4 +1,4 @@
-//! Starting, serving, stopping, and starting again.
+//! Tests of starting, stopping and restarting nodes and devnets.
 
 use crate::cluster::harness::{
     Devnet, assert_same_chain, block_number, blockraft, call, eventually, receipt, transfer,
@@ -15,14 +15,14 @@ async fn every_node_accepts_transactions_and_serves_the_same_chain() {
     for (index, sender) in clients.iter().enumerate() {
         let to = Address::repeat_byte(0xa0 + index as u8);
         let (hash, raw) = transfer(&net.keys[index], 0, to);
-        let answer =
+        let response =
             call(sender, "eth_sendRawTransaction", vec![raw.clone().into()]).await.unwrap();
-        assert_eq!(answer, hash.to_string());
-        // Sent twice, anywhere, the same transaction has the same answer.
+        assert_eq!(response, hash.to_string());
+        // Resending the transaction to any node returns the same hash.
         for other in &clients {
             let again =
                 call(other, "eth_sendRawTransaction", vec![raw.clone().into()]).await.unwrap();
-            assert_eq!(again, answer);
+            assert_eq!(again, response);
         }
         for reader in &clients {
             let receipt = receipt(reader, hash).await;
@@ -58,19 +58,19 @@ async fn graceful_shutdown_transfers_leadership_and_exits_cleanly() {
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start(dir.path(), &["--block-time", "0.1"]);
     let leader = net.leader;
-    // A node of this test, so that its exit status can be read.
+    // Restart the node as a child of this test, so that its exit status can be read.
     net.node(leader).kill();
     net.node(leader).restart();
     let clients: Vec<_> = net.nodes.iter().map(|n| n.client()).collect();
-    let own = net.node(leader).client();
+    let restarted = net.node(leader).client();
     eventually("the node leads or follows again", Duration::from_secs(20), async || {
-        let status = call(&own, "blockraft_status", vec![]).await.ok()?;
+        let status = call(&restarted, "blockraft_status", vec![]).await.ok()?;
         status["leader"].as_u64()
     })
     .await;
-    let started = std::time::Instant::now();
+    let started_at = std::time::Instant::now();
     assert!(net.node(leader).terminate().success(), "SIGTERM ends a node with status 0");
-    assert!(started.elapsed() < Duration::from_secs(10), "within 10 s");
+    assert!(started_at.elapsed() < Duration::from_secs(10), "within 10 s");
     let other = clients.iter().zip(&net.nodes).find(|(_, n)| n.id != leader).unwrap().0;
     let before = block_number(other).await.unwrap();
     eventually("the others go on", Duration::from_secs(10), async || {

@@ -19,12 +19,13 @@ use std::{
     time::Duration,
 };
 
-/// One command to a running node: the cluster after it, or why not.
+/// Runs a `blockraft member` subcommand on a running node. Returns the resulting membership, or the
+/// error.
 fn member(datadir: &Path, args: &[&str]) -> Result<Value, String> {
     run(datadir, &[&["member"], args].concat())
 }
 
-/// Ids of voters and of learners.
+/// Returns the ids of the voters and those of the learners.
 fn ids(cluster: &Value) -> [Vec<u64>; 2] {
     [true, false].map(|voter| {
         let members = cluster["members"].as_array().expect("members").iter();
@@ -40,15 +41,15 @@ async fn new_node_joins_syncs_becomes_a_voter_and_replaces_the_leader() {
     call(&net.nodes[0].client(), "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
     receipt(&net.nodes[0].client(), hash).await;
 
-    // Any member takes commands, and several at a time.
+    // Any member accepts commands, and serves several connections concurrently.
     let [first, second] = [0, 1].map(|index| net.nodes[index].datadir.clone());
     let mut slow = UnixStream::connect(first.join("operator.sock")).unwrap();
     slow.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
     assert_eq!(ids(&member(&first, &["list"]).unwrap()), [vec![1, 2, 3], vec![]]);
     slow.write_all(b"{\"Members\":\"list\"}\n").unwrap();
-    let mut answer = String::new();
-    BufReader::new(slow).read_line(&mut answer).unwrap();
-    assert!(answer.starts_with("{\"Done\":"), "{answer}");
+    let mut response = String::new();
+    BufReader::new(slow).read_line(&mut response).unwrap();
+    assert!(response.starts_with("{\"Done\":"), "{response}");
     let new = net.start_stranger(4, dir.path().join("node-4"));
     let client = new.client();
     let address = format!("4={}/{}", new.raft, new.url.trim_start_matches("http://"));
@@ -62,11 +63,14 @@ async fn new_node_joins_syncs_becomes_a_voter_and_replaces_the_leader() {
     assert_eq!(ids(&promoted.await), [vec![1, 2, 3, 4], vec![]]);
 
     let old = leader(&net).await;
-    let left = member(&first, &["remove", &old.to_string()]).unwrap();
-    assert!(!ids(&left)[0].contains(&old) && ids(&left)[0].len() == 3, "{left}");
-    let gone = net.node(old).client();
+    let after_removal = member(&first, &["remove", &old.to_string()]).unwrap();
+    assert!(
+        !ids(&after_removal)[0].contains(&old) && ids(&after_removal)[0].len() == 3,
+        "{after_removal}"
+    );
+    let removed = net.node(old).client();
     eventually("who is left out is not ready", Duration::from_secs(20), async || {
-        call(&gone, "blockraft_status", vec![]).await.ok()?["leader"].is_null().then_some(())
+        call(&removed, "blockraft_status", vec![]).await.ok()?["leader"].is_null().then_some(())
     })
     .await;
     net.node(old).kill();
@@ -79,7 +83,7 @@ async fn new_node_joins_syncs_becomes_a_voter_and_replaces_the_leader() {
     // A majority of the three remaining members is two, so the new member is needed for a quorum.
     let mut others = net.nodes.iter().map(|node| node.id).filter(|id| *id != 4);
     let lost = others.next().unwrap();
-    let kept = others.next().unwrap();
+    let remaining = others.next().unwrap();
     net.node(lost).kill();
     eventually("the leader notices", Duration::from_secs(20), async || {
         let cluster = member(&datadir, &["list"]).ok()?;
@@ -89,7 +93,7 @@ async fn new_node_joins_syncs_becomes_a_voter_and_replaces_the_leader() {
     .await;
     let reason =
         "only 1 of the 2 remaining voters are reachable, so the cluster would lose its quorum";
-    assert_eq!(member(&datadir, &["remove", &kept.to_string()]), Err(reason.to_owned()));
+    assert_eq!(member(&datadir, &["remove", &remaining.to_string()]), Err(reason.to_owned()));
     let (hash, raw) = transfer(&net.keys[0], 1, Address::repeat_byte(1));
     call(&client, "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
     assert_eq!(receipt(&client, hash).await["status"], "0x1");
@@ -105,21 +109,21 @@ async fn last_surviving_member_continues_alone_after_forced_recovery() {
     let (hash, raw) = transfer(&net.keys[0], 0, Address::repeat_byte(1));
     call(&net.nodes[1].client(), "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
     receipt(&net.nodes[0].client(), hash).await;
-    let left = net.nodes[0].datadir.clone();
+    let survivor = net.nodes[0].datadir.clone();
     let lost = net.nodes[1].datadir.clone();
-    assert!(run(&left, &["recover"]).unwrap_err().contains("in use by another process"));
+    assert!(run(&survivor, &["recover"]).unwrap_err().contains("in use by another process"));
     assert!(net.interrupt().success());
 
-    let seen = run(&left, &["recover"]).unwrap();
-    assert_eq!((&seen["members"], &seen["isAlone"]), (&json!([1, 2, 3]), &json!(false)));
-    let found = ["recover", "--force-new-cluster", "--cluster-name"];
-    let refused = run(&left, &[&found[..], &["blockraft"]].concat()).unwrap_err();
+    let survey = run(&survivor, &["recover"]).unwrap();
+    assert_eq!((&survey["members"], &survey["isAlone"]), (&json!([1, 2, 3]), &json!(false)));
+    let force_new_cluster = ["recover", "--force-new-cluster", "--cluster-name"];
+    let refused = run(&survivor, &[&force_new_cluster[..], &["blockraft"]].concat()).unwrap_err();
     assert!(refused.contains("is already named blockraft"), "{refused}");
-    let recover = || run(&left, &[&found[..], &["phoenix"]].concat());
+    let recover = || run(&survivor, &[&force_new_cluster[..], &["phoenix"]].concat());
     assert_eq!(recover().unwrap()["wasComplete"], false);
     assert_eq!(recover().unwrap()["wasComplete"], true);
 
-    // One that was believed lost comes back, and cannot reach it.
+    // A member that was believed lost returns, and cannot join the recovered node.
     net.nodes[0].restart();
     net.nodes[1].restart();
     let client = net.nodes[0].client();
@@ -131,7 +135,7 @@ async fn last_surviving_member_continues_alone_after_forced_recovery() {
     for hash in [hash, next] {
         assert_eq!(receipt(&client, hash).await["status"], "0x1");
     }
-    assert_eq!(ids(&member(&left, &["list"]).unwrap()), [vec![1], vec![]]);
+    assert_eq!(ids(&member(&survivor, &["list"]).unwrap()), [vec![1], vec![]]);
     let other = net.nodes[1].client();
     eventually("it answers", Duration::from_secs(20), async || block_number(&other).await).await;
     assert_eq!(member(&lost, &["list"]), Err(AskError::NoLeader.to_string()));
@@ -140,7 +144,8 @@ async fn last_surviving_member_continues_alone_after_forced_recovery() {
     assert!(refused.contains("is already named phoenix"), "{refused}");
 }
 
-/// The machine of a node with another disk: prepared again as before.
+/// Simulates a disk replacement: deletes a node's data directory, and initialises it again with the
+/// same configuration.
 fn lose_disk(node: &Node, genesis: &Path) {
     let config = std::fs::read(node.datadir.join("node.toml")).unwrap();
     std::fs::remove_dir_all(&node.datadir).unwrap();
@@ -151,7 +156,8 @@ fn lose_disk(node: &Node, genesis: &Path) {
     std::fs::write(node.datadir.join("node.log"), []).unwrap();
 }
 
-/// A devnet that was stopped after one transfer, and whose first machine has lost its disk since.
+/// Starts a devnet, stops it after one value transfer, and wipes its first node. Returns the devnet
+/// and the transaction's hash.
 async fn stopped_without_a_disk(dir: &Path) -> (Devnet, B256) {
     let mut net = Devnet::start(dir, &["--block-time", "0.1"]);
     let (hash, raw) = transfer(&net.keys[0], 0, Address::repeat_byte(1));
@@ -229,12 +235,13 @@ async fn wiped_bootstrap_member_rejoins_when_its_peers_return() {
     let dir = tempfile::tempdir().unwrap();
     let (mut net, hash) = stopped_without_a_disk(dir.path()).await;
 
-    // As after the others were added to a cluster of one.
-    let founder = &mut net.nodes[0];
-    let members = format!("1={}/{}", founder.raft, founder.url.trim_start_matches("http://"));
-    founder.settings.push(("BLOCKRAFT_MEMBERS".to_owned(), members));
-    founder.restart();
-    let client = founder.client();
+    // Node 1 lists only itself, as if the others had been added to a single-member cluster.
+    let bootstrap_node = &mut net.nodes[0];
+    let members =
+        format!("1={}/{}", bootstrap_node.raft, bootstrap_node.url.trim_start_matches("http://"));
+    bootstrap_node.settings.push(("BLOCKRAFT_MEMBERS".to_owned(), members));
+    bootstrap_node.restart();
+    let client = bootstrap_node.client();
     eventually("it has a chain of its own", Duration::from_secs(20), async || {
         block_number(&client).await.filter(|number| *number > 0)
     })
@@ -286,6 +293,6 @@ async fn two_wiped_members_do_not_bootstrap_a_second_chain() {
     net.nodes[2].restart();
     let new = net.nodes[1].client();
     eventually("it answers", Duration::from_secs(20), async || block_number(&new).await).await;
-    let asked = member(&net.nodes[1].datadir, &["list"]);
-    assert_eq!(asked, Err(AskError::NoLeader.to_string()), "a majority without a log elected one");
+    let result = member(&net.nodes[1].datadir, &["list"]);
+    assert_eq!(result, Err(AskError::NoLeader.to_string()), "a majority without a log elected one");
 }

@@ -1,4 +1,4 @@
-//! A leader leaves senders to the others to recover, while they are there.
+//! Tests that a leader delegates sender recovery to its peers while they are available.
 
 use crate::cluster::{
     distributed::{leader, metric},
@@ -13,11 +13,11 @@ use jsonrpsee::{
 use serde_json::{Value, json};
 
 const BY_PEER: &str = r#"blockraft_gateway_recovered_total{where="peer"}"#;
-/// Transactions that arrive in one request.
+/// The number of transactions in one batch request.
 const BATCH: u64 = 100;
 
-/// Sends transfers of one account in one request; all are accepted, and their receipts name the
-/// sender.
+/// Sends transfers of one account in one batch request. Asserts that all are accepted, and that
+/// their receipts name the sender.
 async fn send_batch(net: &Devnet, client: &HttpClient, first_nonce: u64) {
     let key = &net.keys[0];
     let signed: Vec<_> = (first_nonce..first_nonce + BATCH)
@@ -27,10 +27,10 @@ async fn send_batch(net: &Devnet, client: &HttpClient, first_nonce: u64) {
     for (_, raw) in &signed {
         batch.insert("eth_sendRawTransaction", rpc_params![raw]).unwrap();
     }
-    let answers = client.batch_request::<Value>(batch).await.unwrap();
-    let answers: Vec<Value> = answers.into_iter().map(|answer| answer.unwrap()).collect();
+    let responses = client.batch_request::<Value>(batch).await.unwrap();
+    let responses: Vec<Value> = responses.into_iter().map(|response| response.unwrap()).collect();
     let hashes: Vec<Value> = signed.iter().map(|(hash, _)| json!(hash)).collect();
-    assert_eq!(answers, hashes);
+    assert_eq!(responses, hashes);
     for (hash, _) in signed {
         let sender = format!("{:#x}", key.address());
         assert_eq!(receipt(client, hash).await["from"], sender);
@@ -47,7 +47,7 @@ async fn leader_delegates_sender_recovery_and_falls_back_to_local_recovery() {
     let by_peer = net.nodes.iter().map(|node| metric(&node.url, BY_PEER)).sum::<u64>();
     assert!(by_peer > 0, "nobody recovered for the leader");
 
-    // A member that does not answer, then one that is not there.
+    // First a member is paused, then another one is killed.
     let mut others = net.nodes.iter().filter(|node| node.id != first).map(|node| node.id);
     let paused = others.next().unwrap();
     let killed = others.next().unwrap();

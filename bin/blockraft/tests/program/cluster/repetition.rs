@@ -17,14 +17,15 @@ const LAST_STEP_COUNT: usize = 8;
 /// The number of interruptions that are spread over the earlier steps.
 const EARLIER_STEP_COUNT: usize = 2;
 
-/// A command that changes the files in its working directory.
+/// A test case for an offline command that changes the files in its working directory.
 struct Case {
     line: &'static str,
-    /// The data directory that `data` is a copy of at the start.
+    /// The name of the data directory that is copied to `data` before the command runs.
     template: Option<&'static str>,
-    /// Returns everything about the result that does not depend on chance.
+    /// Returns the deterministic parts of the command's result.
     observe: fn(&Path) -> Value,
-    /// The command only creates a file. Once that has its name, a repetition is refused.
+    /// The expected error of a repetition, for a command that only creates a file. Such a command
+    /// is refused once the file exists.
     refusal: Option<&'static str>,
 }
 
@@ -160,6 +161,8 @@ async fn interrupted_commands_finish_when_repeated() {
     }
 }
 
+/// Runs a command to completion, and then interrupted at selected steps. Repeating it must always
+/// give the result of the complete run.
 fn check(case: &Case, root: &Path, library: &Path, disk: Option<&PowerDisk>) {
     let line = case.line;
     let folder = root.join("work");

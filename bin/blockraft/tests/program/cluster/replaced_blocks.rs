@@ -1,4 +1,4 @@
-//! State transfers that would replace a member's blocks.
+//! Tests of state transfers that would replace a member's blocks.
 
 use crate::cluster::{
     distributed::metric,
@@ -48,7 +48,7 @@ pub(super) async fn lead(net: &mut Devnet, id: u64) {
 /// Makes member 1 lead, and writes entries until both running members have cut their logs beyond
 /// that of the stopped member 3.
 async fn cut_logs(net: &mut Devnet) {
-    // A new leader keeps no entries for a member that it has never heard from.
+    // A new leader retains no entries for a member that has never responded to it.
     lead(net, 2).await;
     lead(net, 1).await;
     let end = metric(&net.nodes[0].url, "blockraft_raft_commit_index");
@@ -102,7 +102,7 @@ async fn pruning_replica_that_returns_ten_times_after_its_head_was_pruned_retire
     let mut net = Devnet::start_many(2, dir.path(), &["--block-time", "0"], &settings);
     lead(&mut net, 1).await;
     let [voter, replica] = &mut net.nodes[..] else { panic!("the devnet has two nodes") };
-    // The second founder returns as a replica, with an empty directory.
+    // The second bootstrap member returns as a replica, with an empty directory.
     let member = format!("2={}/{}", replica.raft, replica.url.trim_start_matches("http://"));
     run(&voter.datadir, &["member", "remove", "2"]).unwrap();
     replica.stop().await;

@@ -1,5 +1,4 @@
-//! A stopped node's chain, run once more: serially, from nothing but its genesis and its
-//! transactions.
+//! Re-executes a stopped node's chain serially, from its genesis and its transactions alone.
 
 use blockraft_execution::execute_block;
 use blockraft_primitives::MemoryState;
@@ -8,14 +7,15 @@ use blockraft_test_support::until;
 use blockraft_trie::StateTrie;
 use std::path::Path;
 
-/// The chain height and the number of transactions that were replayed.
+/// The chain height and the number of transactions that were re-executed.
 #[derive(Debug)]
 pub(crate) struct ReplayReport {
     pub(crate) height: u64,
     pub(crate) transactions: u64,
 }
 
-/// Runs every block and asserts that it gives the header's root, receipts and gas.
+/// Re-executes every block, and asserts that its state root, receipts and gas match the stored
+/// ones.
 pub(crate) fn serially(datadir: &Path) -> ReplayReport {
     let store = open(datadir);
     let genesis = read_genesis(datadir).unwrap().expect("a chain");
@@ -25,7 +25,7 @@ pub(crate) fn serially(datadir: &Path) -> ReplayReport {
     state.block_hashes.insert(0, genesis.hash());
     trie.update(&genesis.state());
     assert_eq!(trie.root(), genesis.header.state_root);
-    let mut replayed = ReplayReport { height: 0, transactions: 0 };
+    let mut report = ReplayReport { height: 0, transactions: 0 };
     for number in 1..=store.head().number {
         let block = store.block(number).unwrap().expect("every height has a block");
         let header = &block.header;
@@ -39,13 +39,13 @@ pub(crate) fn serially(datadir: &Path) -> ReplayReport {
         assert_eq!(trie.root(), header.state_root, "state root of block {number}");
         state.apply(&executed.diff);
         state.block_hashes.insert(number, header.hash());
-        replayed.height = number;
-        replayed.transactions += block.transactions.len() as u64;
+        report.height = number;
+        report.transactions += block.transactions.len() as u64;
     }
-    replayed
+    report
 }
 
-/// The process that was stopped may hold the directory a little longer.
+/// Opens a store, waiting for a stopped process to release the directory's lock.
 fn open(datadir: &Path) -> Store {
     until("the release of the data directory", || match Store::open(datadir) {
         Err(blockraft_storage::StorageError::Locked { .. }) => None,

@@ -1,4 +1,4 @@
-//! Retired generations on mounted volumes, and under an earlier release.
+//! Tests of retired generations on mounted volumes and under an earlier release.
 
 use super::{
     full_disk::{Disks, fill},

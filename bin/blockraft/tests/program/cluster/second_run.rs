@@ -1,5 +1,5 @@
-//! The flags of `dev` and `devnet` on an existing directory: each is obeyed, named in a warning, or
-//! refused with a remedy.
+//! Tests the flags of `dev` and `devnet` on an existing data directory: each is obeyed, named in a
+//! warning, or refused with a remedy.
 
 use super::{
     address::{exchange, post},
@@ -27,10 +27,10 @@ const PHRASE: &str =
 const STRANGER: &str = "0x7777777777777777777777777777777777777777";
 const ALICE: &str = "0xf39fd6e51aad88f6f4ce6ab8827279cfffb92266";
 
-/// A started command, which is stopped on drop.
+/// A started `dev` or `devnet` command, which is stopped on drop.
 struct Run {
     process: NodeProcess,
-    /// Null if the start was refused.
+    /// The JSON startup banner, or null if the start was refused.
     banner: Value,
     messages: String,
 }
@@ -64,29 +64,30 @@ impl Run {
 
 /// The evidence that a flag was not silently ignored.
 enum Effect {
-    /// The banner has this text.
+    /// The banner contains this text.
     Banner(&'static str),
-    /// The banner has the flag's value.
+    /// The banner contains the flag's value.
     Value,
-    /// The response to this method has this text.
+    /// The response to this method contains this text.
     Call(&'static str, &'static str),
-    /// After some more blocks, the response to this call has this text.
+    /// After some more blocks, the response to this call contains this text.
     Later(&'static str, Vec<Value>, &'static str),
     /// A read of an unknown account sends this text to the upstream.
     Sent(&'static str),
-    /// With the value as the key, this method runs and reports this error.
+    /// With the flag's value as the access key, this method runs and reports this error.
     KeyedError(&'static str, &'static str),
     /// The Engine API accepts the value as a host name, and refuses another name.
     EngineHost,
     /// The RPC port accepts the value as a host name, and refuses another name.
     RpcHost,
+    /// The start succeeds with a warning that names the flag.
     Warning,
     /// The start is refused with this remedy.
     Refusal(&'static str),
 }
 
-/// Flags without a row. Every run has the first two, JSON output implies `--silent`, and the others
-/// open no directory.
+/// Flags that need no test row. Every run has the first two, JSON output implies `--silent`, and
+/// the others open no directory.
 const EXEMPT_FLAGS: &str = "--datadir --output --silent --help --version";
 
 /// Returns whether the Engine API on 127.0.0.3 accepts a host name.

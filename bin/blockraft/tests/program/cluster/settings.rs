@@ -29,7 +29,7 @@ async fn settings_replicate_to_all_members_and_survive_restart() {
     let shown = settings(&datadirs[0], &["show"]).unwrap();
     assert_eq!((&shown["blockTimeMs"], &shown["set"]), (&json!(100), &json!({})));
 
-    // An idle chain stands still from here on, whatever the members' own flags say.
+    // From here on an idle chain produces no blocks, regardless of the members' flags.
     let recipient = Address::repeat_byte(0xfe).to_string().to_lowercase();
     let change = ["set", "--empty-block-time", "3600", "--gas-limit", "200000000"];
     let fees = ["--min-priority-fee", "1000", "--fee-recipient", &recipient];
@@ -58,7 +58,7 @@ async fn settings_replicate_to_all_members_and_survive_restart() {
     let tip = call(&clients[0], "eth_maxPriorityFeePerGas", vec![]).await.unwrap();
     assert!(quantity(&tip) >= 1000, "{tip}");
 
-    // Ten block times without a block, once this member has applied the last one.
+    // Once this member has applied the last block, ten block times pass without a new one.
     receipt(&clients[0], hash).await;
     let before = block_number(&clients[0]).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
@@ -86,7 +86,7 @@ async fn settings_replicate_to_all_members_and_survive_restart() {
     assert_same_chain(&clients).await;
 }
 
-/// Deploys a contract that adds one to its first slot.
+/// Init code of a contract that increments its first slot.
 const DEPLOY_COUNTER: Bytes = bytes!("675f546001015f55005f5260086018f3");
 
 fn tx(nonce: u64, to: TxKind, gas_limit: u64, input: Bytes) -> TxEip1559 {
@@ -103,7 +103,8 @@ fn tx(nonce: u64, to: TxKind, gas_limit: u64, input: Bytes) -> TxEip1559 {
     }
 }
 
-async fn send(client: &HttpClient, (hash, raw): (B256, String)) -> B256 {
+async fn send(client: &HttpClient, signed_tx: (B256, String)) -> B256 {
+    let (hash, raw) = signed_tx;
     call(client, "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
     hash
 }
@@ -117,7 +118,7 @@ async fn running_chain_activates_a_scheduled_hardfork() {
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start(dir.path(), &["--block-time", "0.2"]);
     let clients: Vec<_> = net.nodes.iter().map(|node| node.client()).collect();
-    let [owner, late, payer] = [0, 1, 2].map(|at| net.keys[at].clone());
+    let [owner, late, payer] = [0, 1, 2].map(|index| net.keys[index].clone());
     let counter = owner.address().create(0);
     let deployment = tx(0, TxKind::Create, 200_000, DEPLOY_COUNTER);
     assert_eq!(
@@ -128,21 +129,22 @@ async fn running_chain_activates_a_scheduled_hardfork() {
         signed(&owner, tx(nonce, TxKind::Call(counter), gas_limit, bytes!("00")))
     };
     receipt(&clients[1], send(&clients[1], count(1, 60_000)).await).await;
-    // Gas enough for Osaka's price of data. It waits for the nonce before it.
+    // This transaction has just enough gas for Osaka's calldata price, and is queued behind a nonce
+    // gap.
     let data = tx(1, TxKind::Call(payer.address()), 61_000, vec![1; 1_000].into());
     let outdated = send(&clients[2], signed(&late, data)).await;
 
-    let begins = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() + 3;
-    let fork = format!("amsterdam={begins}");
-    settings(&net.nodes[0].datadir, &["set", "--fork", &fork]).unwrap();
+    let activation_time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() + 3;
+    let hardfork = format!("amsterdam={activation_time}");
+    settings(&net.nodes[0].datadir, &["set", "--fork", &hardfork]).unwrap();
     let first = eventually("blocks of the fork", PATIENCE, async || {
         let block = latest(&clients[0]).await;
-        (quantity(&block["timestamp"]) >= begins).then_some(block)
+        (quantity(&block["timestamp"]) >= activation_time).then_some(block)
     })
     .await;
     assert!(first["blockAccessListHash"].is_string() && first["slotNumber"].is_string(), "{first}");
 
-    // A slot that exists costs about as much as before, an account that does not exist far more.
+    // Writing an existing slot costs about as much as before, and creating an account far more.
     let counted = receipt(&clients[2], send(&clients[2], count(2, 60_000)).await).await;
     assert_eq!(counted["status"], "0x1", "{counted}");
     let fresh = Address::repeat_byte(0x77);
@@ -153,8 +155,8 @@ async fn running_chain_activates_a_scheduled_hardfork() {
     let paid = receipt(&clients[1], send(&clients[1], paid).await).await;
     assert_eq!((&paid["status"], paid["logs"].as_array().unwrap().len()), (&json!("0x1"), 1));
 
-    // The pending transaction that the fork invalidated is evicted from the pool, so its sender is
-    // not blocked.
+    // The pending transaction that the hardfork invalidated is evicted from the pool, so its sender
+    // is not blocked.
     for client in &clients {
         eventually("it leaves the pool", PATIENCE, async || {
             let known = call(client, "eth_getTransactionByHash", vec![json!(outdated)]).await;
@@ -189,9 +191,9 @@ async fn idle_chain_mines_one_block_at_a_hardfork_and_reports_missing_system_con
     let net = Devnet::start(&dir.path().join("chain"), &flags);
     let client = net.nodes[1].client();
 
-    let begins = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() + 2;
-    let fork = format!("amsterdam={begins}");
-    let set = settings(&net.nodes[0].datadir, &["set", "--fork", &fork]).unwrap();
+    let activation_time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() + 2;
+    let hardfork = format!("amsterdam={activation_time}");
+    let set = settings(&net.nodes[0].datadir, &["set", "--fork", &hardfork]).unwrap();
     assert_eq!(set["missingContracts"].as_array().unwrap().len(), 2, "{set}");
     let first = eventually("a block of the fork", PATIENCE, async || {
         Some(latest(&client).await).filter(|block| block["slotNumber"].is_string())

@@ -1,10 +1,11 @@
-//! Slot after slot under a consensus client, while members are killed and stopped at random
-//! moments.
+//! Tests block production slot by slot under a consensus client, while members are killed and
+//! stopped at random times.
 //!
-//! The client behaves as real ones do: a payload is named once, another member is asked only when a
-//! connection breaks, each call has the time-out of the specification. `BLOCKRAFT_SLOTS=1000` kills
-//! a member every tenth slot, `BLOCKRAFT_STOPS=50` stops all of them so often; the figures are
-//! checked then. `BLOCKRAFT_SLOTS_SEED=N` repeats the moments.
+//! The client behaves as real ones do: it sends each payload once, tries another member only when a
+//! connection breaks, and uses the specification's timeout for each call. `BLOCKRAFT_SLOTS=1000`
+//! runs that many slots and kills a member in every tenth, and `BLOCKRAFT_STOPS=50` stops all
+//! members that many times. With either variable, the limits on missed slots and shutdown time are
+//! asserted. `BLOCKRAFT_SLOTS_SEED=N` reproduces the timing of the faults.
 
 use crate::cluster::{
     engine_api::authorized,
@@ -20,7 +21,7 @@ const SLOT: Duration = Duration::from_secs(1);
 /// How long the cluster may take to be ready again when all members have started.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// splitmix64.
+/// The SplitMix64 pseudo-random number generator.
 struct Random(u64);
 
 impl Random {
@@ -37,30 +38,30 @@ impl Random {
     }
 }
 
-/// A validator's consensus client with all members' addresses.
+/// A simulated consensus client of a validator, which knows the Engine API URLs of all members.
 struct ConsensusClient {
     urls: Vec<String>,
     secret: JwtSecret,
-    /// Hashes of the blocks that it took on, the head last.
+    /// Hashes of the accepted blocks, with the head last.
     chain: Vec<B256>,
-    /// The build for the next slot, which began in the last one.
+    /// The payload id for the next slot, whose build started in the previous slot.
     prepared: Option<Value>,
 }
 
 impl ConsensusClient {
     async fn ask(&self, method: &str, params: Vec<Value>, seconds: u64) -> Result<Value, String> {
-        let mut broken = String::new();
+        let mut transport_error = String::new();
         for url in &self.urls {
             let engine = authorized(url, &self.secret);
-            let answer = call(&engine, method, params.clone());
-            match tokio::time::timeout(Duration::from_secs(seconds), answer).await {
-                Ok(Ok(answer)) => return Ok(answer),
-                Ok(Err(ClientError::Transport(error))) => broken = error.to_string(),
+            let response = call(&engine, method, params.clone());
+            match tokio::time::timeout(Duration::from_secs(seconds), response).await {
+                Ok(Ok(response)) => return Ok(response),
+                Ok(Err(ClientError::Transport(error))) => transport_error = error.to_string(),
                 Ok(Err(error)) => return Err(format!("{method}: {error}")),
                 Err(_) => return Err(format!("{method}: no answer in {seconds} s")),
             }
         }
-        Err(format!("{method}: no member is reached: {broken}"))
+        Err(format!("{method}: no member is reached: {transport_error}"))
     }
 
     async fn forkchoice(&self, attributes: Option<Value>) -> Result<Value, String> {
@@ -69,14 +70,15 @@ impl ConsensusClient {
             "headBlockHash": back(0), "safeBlockHash": back(2), "finalizedBlockHash": back(4),
         });
         let params = [Some(state), attributes].into_iter().flatten().collect();
-        let answer = self.ask("engine_forkchoiceUpdatedV3", params, 8).await?;
-        match answer["payloadStatus"]["status"].as_str() {
-            Some("VALID") => Ok(answer["payloadId"].clone()),
-            _ => Err(format!("forkchoice: {answer}")),
+        let response = self.ask("engine_forkchoiceUpdatedV3", params, 8).await?;
+        match response["payloadStatus"]["status"].as_str() {
+            Some("VALID") => Ok(response["payloadId"].clone()),
+            _ => Err(format!("forkchoice: {response}")),
         }
     }
 
-    /// Two thirds into a slot, the next proposer's block begins.
+    /// Starts building the next slot's block, and returns its payload id. Clients do so two thirds
+    /// into a slot.
     async fn prepare(&self, timestamp: u64) -> Result<Value, String> {
         let attributes = json!({
             "timestamp": format!("0x{timestamp:x}"), "prevRandao": B256::ZERO, "withdrawals": [],
@@ -85,7 +87,7 @@ impl ConsensusClient {
         self.forkchoice(Some(attributes)).await
     }
 
-    /// One slot: a block is got, named, and made the head.
+    /// Proposes one block: gets the payload, submits it for validation, and makes it the head.
     async fn propose(&mut self, timestamp: u64) -> Result<(), String> {
         let id = match self.prepared.take() {
             Some(id) => id,
@@ -99,13 +101,13 @@ impl ConsensusClient {
         if status["status"] != "VALID" {
             return Err(format!("newPayload: {status}"));
         }
-        // From here on its fork choice has the block, whatever becomes of the next call.
+        // From here on the client's fork choice includes the block, even if the next call fails.
         self.chain.push(hash_of(&payload["blockHash"]));
         self.forkchoice(None).await.map(drop)
     }
 }
 
-/// Transfers of one account, each sent until it is accepted.
+/// Sends the value transfers of one account, and retries each until it is accepted.
 struct Sender {
     nonce: u64,
     accepted: Vec<B256>,
@@ -123,12 +125,13 @@ impl Sender {
     }
 }
 
+/// A devnet with its consensus client, transaction load and random faults.
 struct World {
     net: Devnet,
     client: ConsensusClient,
     sender: Sender,
     random: Random,
-    /// Seconds since 1970 of the next block; one a slot.
+    /// The Unix timestamp of the current slot's block. It advances by one second per slot.
     timestamp: u64,
 }
 
@@ -142,19 +145,19 @@ impl World {
         // From here on the nodes are this test's own children.
         net.stop();
         net.nodes.iter_mut().for_each(|node| node.restart());
-        let mut world = Self {
+        let mut scenario = Self {
             net,
             client: ConsensusClient { urls, secret, chain: Vec::new(), prepared: None },
             sender: Sender { nonce: 0, accepted: Vec::new() },
             random: Random(seed),
             timestamp: u64::from(u32::MAX),
         };
-        world.ready().await;
+        scenario.ready().await;
         let latest = vec!["latest".into(), false.into()];
-        let head = call(&world.net.nodes[0].client(), "eth_getBlockByNumber", latest).await;
+        let head = call(&scenario.net.nodes[0].client(), "eth_getBlockByNumber", latest).await;
         let head = head.expect("a head");
-        world.client.chain.push(hash_of(&head["hash"]));
-        world
+        scenario.client.chain.push(hash_of(&head["hash"]));
+        scenario
     }
 
     /// Waits until every member follows a leader.
@@ -173,55 +176,55 @@ impl World {
         self.net.nodes.iter().map(|node| node.client()).collect()
     }
 
-    /// A slot, in which a member is killed and started again if `kills`. Returns why there is no
-    /// block.
-    async fn slot(&mut self, kills: bool) -> Option<String> {
-        let began = Instant::now();
+    /// Runs one slot, in which a member is killed and restarted if `kills_member`. Returns the
+    /// reason if the slot has no block.
+    async fn slot(&mut self, kills_member: bool) -> Option<String> {
+        let started_at = Instant::now();
         let clients = self.clients();
         self.timestamp += 1;
         let victim = self.random.below(3) as usize;
-        let moments = [self.random.moment(SLOT), self.random.moment(SLOT)];
+        let delays = [self.random.moment(SLOT), self.random.moment(SLOT)];
         let Self { net, client, sender, timestamp, .. } = self;
         let key = net.keys[0].clone();
         let node = &mut net.nodes[victim];
         let fault = async {
-            if kills {
-                tokio::time::sleep(moments[0]).await;
+            if kills_member {
+                tokio::time::sleep(delays[0]).await;
                 node.kill();
-                tokio::time::sleep(moments[1]).await;
+                tokio::time::sleep(delays[1]).await;
                 node.restart();
             }
         };
         let duties = async {
             let proposed = client.propose(*timestamp).await;
-            tokio::time::sleep((SLOT * 2 / 3).saturating_sub(began.elapsed())).await;
+            tokio::time::sleep((SLOT * 2 / 3).saturating_sub(started_at.elapsed())).await;
             client.prepared = client.prepare(*timestamp + 1).await.ok();
             proposed.err()
         };
         let (missed, (), ()) = tokio::join!(duties, fault, sender.send(&key, &clients));
-        tokio::time::sleep(SLOT.saturating_sub(began.elapsed())).await;
-        // A slot that took longer costs the ones that it ran into.
-        self.timestamp += began.elapsed().as_secs().saturating_sub(1);
+        tokio::time::sleep(SLOT.saturating_sub(started_at.elapsed())).await;
+        // A slot that overran skips the slots that it overlapped.
+        self.timestamp += started_at.elapsed().as_secs().saturating_sub(1);
         missed
     }
 
-    /// Stops all members at a random moment of a slot, and starts them. Returns how long the last
-    /// one took to end.
+    /// Stops all members at a random time in a slot, and restarts them. Returns how long the last
+    /// one took to exit.
     async fn stop_all(&mut self) -> Duration {
         let is_kill = self.random.below(2) == 0;
-        let moment = self.random.moment(SLOT);
+        let delay = self.random.moment(SLOT);
         let pids: Vec<u32> = self.net.nodes.iter().map(|node| node.pid).collect();
         self.timestamp += 1;
         let key = self.net.keys[0].clone();
         let clients = self.clients();
         let Self { client, sender, timestamp, .. } = self;
-        // A transaction is on its way when the signal comes.
+        // A transaction is in flight when the signal arrives.
         let send = async {
-            tokio::time::sleep(moment).await;
+            tokio::time::sleep(delay).await;
             sender.send(&key, &clients).await;
         };
         let stop = async {
-            tokio::time::sleep(moment).await;
+            tokio::time::sleep(delay).await;
             pids.iter().for_each(|pid| signal(*pid, if is_kill { "KILL" } else { "TERM" }));
             Instant::now()
         };
@@ -230,14 +233,14 @@ impl World {
         for node in &mut self.net.nodes {
             node.ended();
         }
-        let took = stopped.elapsed();
+        let elapsed = stopped.elapsed();
         self.net.nodes.iter_mut().for_each(|node| node.restart());
         self.ready().await;
-        took
+        elapsed
     }
 
-    /// Every transaction that was accepted before the last slots is in a block, and all members
-    /// have the same chain.
+    /// Runs three more slots, then asserts that every transaction accepted before them is in a
+    /// block, and that all members have the same chain.
     async fn check(&mut self) {
         let accepted = self.sender.accepted.clone();
         for _ in 0..3 {
@@ -269,49 +272,52 @@ async fn consensus_client_progresses_despite_member_failures() {
     let seed = number("BLOCKRAFT_SLOTS_SEED").unwrap_or(1);
     println!("BLOCKRAFT_SLOTS_SEED={seed}");
     let dir = tempfile::tempdir().unwrap();
-    let mut world = World::start(dir.path(), seed).await;
+    let mut scenario = World::start(dir.path(), seed).await;
 
-    let mut kills = 0_u64;
+    let mut kill_count = 0_u64;
     let mut missed = 0_u64;
-    let mut missed_in_turn = 0_u64;
+    let mut consecutive_misses = 0_u64;
     let mut longest = 0_u64;
     for slot in 1..=slots.unwrap_or(if is_quick { 5 } else { 0 }) {
         let is_kill = if is_quick { slot == 2 } else { slot % 10 == 0 };
-        kills += u64::from(is_kill);
-        match world.slot(is_kill).await {
+        kill_count += u64::from(is_kill);
+        match scenario.slot(is_kill).await {
             Some(reason) => {
                 println!("slot {slot}: {reason}");
                 missed += 1;
-                missed_in_turn += 1;
-                longest = longest.max(missed_in_turn);
+                consecutive_misses += 1;
+                longest = longest.max(consecutive_misses);
             }
-            None => missed_in_turn = 0,
+            None => consecutive_misses = 0,
         }
     }
-    println!("{kills} members killed: {missed} slots missed, at most {longest} in turn");
+    println!("{kill_count} members killed: {missed} slots missed, at most {longest} in turn");
 
     let mut slowest = Duration::ZERO;
-    let mut most = 0_u64;
+    let mut slots_needed_max = 0_u64;
     for stop in 1..=stops.unwrap_or_else(|| u64::from(is_quick)) {
-        slowest = slowest.max(world.stop_all().await);
+        slowest = slowest.max(scenario.stop_all().await);
         let mut needed = 1;
-        while let Some(reason) = world.slot(false).await {
+        while let Some(reason) = scenario.slot(false).await {
             println!("stop {stop}, slot {needed} after it: {reason}");
             needed += 1;
             assert!(needed <= 10, "the chain stands still");
         }
-        most = most.max(needed);
+        slots_needed_max = slots_needed_max.max(needed);
     }
     println!(
-        "all members ended in {slowest:?} at most; the chain went on in slot {most} at the latest"
+        "all members ended in {slowest:?} at most; the chain went on in slot {slots_needed_max} at the latest"
     );
-    world.check().await;
-    println!("{} transactions accepted, none lost", world.sender.accepted.len());
+    scenario.check().await;
+    println!("{} transactions accepted, none lost", scenario.sender.accepted.len());
     if !is_quick {
-        assert!(missed <= kills && longest <= 1, "more than one slot missed a kill");
-        assert!(most <= 2 && slowest < Duration::from_secs(1), "{most} slots, {slowest:?}");
+        assert!(missed <= kill_count && longest <= 1, "more than one slot missed a kill");
+        assert!(
+            slots_needed_max <= 2 && slowest < Duration::from_secs(1),
+            "{slots_needed_max} slots, {slowest:?}"
+        );
     }
-    for node in &mut world.net.nodes {
+    for node in &mut scenario.net.nodes {
         node.terminate();
     }
 }

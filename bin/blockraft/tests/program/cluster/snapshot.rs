@@ -17,7 +17,7 @@ async fn new_cluster_starts_from_the_backup_of_another_cluster() {
     let (first, raw) = transfer(&net.keys[0], 0, Address::repeat_byte(1));
     call(&net.nodes[0].client(), "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
     receipt(&net.nodes[0].client(), first).await;
-    // Acknowledged, and in no block: transactions before it are missing.
+    // This transaction is acknowledged, but stays queued behind a nonce gap.
     let (waiting, raw) = transfer(&net.keys[0], 5, Address::repeat_byte(1));
     call(&net.nodes[0].client(), "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
     let old = net.nodes[0].datadir.clone();
@@ -55,8 +55,8 @@ async fn new_cluster_starts_from_the_backup_of_another_cluster() {
 
     let client = net.start_stranger(7, new.clone()).client();
     assert_eq!(receipt(&client, first).await["status"], "0x1");
-    let kept = call(&client, "eth_getTransactionByHash", vec![waiting.to_string().into()]).await;
-    assert_eq!(kept.unwrap()["nonce"], "0x5");
+    let pooled = call(&client, "eth_getTransactionByHash", vec![waiting.to_string().into()]).await;
+    assert_eq!(pooled.unwrap()["nonce"], "0x5");
     let (second, raw) = transfer(&net.keys[0], 1, Address::repeat_byte(1));
     eventually("it leads", Duration::from_secs(20), async || {
         call(&client, "eth_sendRawTransaction", vec![raw.clone().into()]).await.ok()
@@ -117,8 +117,8 @@ async fn a_signal_leaves_no_unfinished_backup() {
         let (mut connection, _) = node.accept().unwrap();
         connection.write_all(&[0]).unwrap();
         let files = || fs::read_dir(&backups).unwrap().count();
-        let has_begun = async || (files() == 1).then_some(());
-        eventually("the save begins its file", Duration::from_secs(20), has_begun).await;
+        let has_started = async || (files() == 1).then_some(());
+        eventually("the save begins its file", Duration::from_secs(20), has_started).await;
         assert_eq!((save.stop(name).code(), files()), (Some(130), 0));
     }
 }

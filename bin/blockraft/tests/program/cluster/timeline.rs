@@ -1,4 +1,5 @@
-//! Each node tells what it saw of a transaction's way.
+//! Tests of `blockraft_txTimeline`, with which each node reports the stages of a transaction that
+//! it observed.
 
 use crate::cluster::harness::{Devnet, call, eventually, receipt, transfer};
 use alloy_primitives::Address;
@@ -46,15 +47,19 @@ async fn each_member_reports_the_processing_stages_it_observed_for_a_transaction
         }
         if timeline["builderId"] == node.id {
             builders += 1;
-            let made = ["begun", "inBlock", "executed", "rooted", "proposed"];
+            let build_stages = ["begun", "inBlock", "executed", "rooted", "proposed"];
             let at = expected.len() - 2;
-            expected.splice(at..at, made);
+            expected.splice(at..at, build_stages);
         }
         assert_eq!(seen(&timeline), expected, "{timeline}");
-        // A block may be begun while the transaction is being admitted: those two have no order.
+        // A build may start while the transaction is being admitted, so these two stages are
+        // unordered.
         let at = |stage: &str| timeline["stages"][stage].as_u64();
-        let way = |stages: &[&str]| stages.iter().filter_map(|s| at(s)).collect::<Vec<_>>();
-        assert!(way(&STAGES[..2]).is_sorted() && way(&STAGES[2..]).is_sorted(), "{timeline}");
+        let times_of = |stages: &[&str]| stages.iter().filter_map(|s| at(s)).collect::<Vec<_>>();
+        assert!(
+            times_of(&STAGES[..2]).is_sorted() && times_of(&STAGES[2..]).is_sorted(),
+            "{timeline}"
+        );
     }
     assert_eq!(builders, 1);
 }

@@ -1,4 +1,4 @@
-//! Members that the log cannot bring up to date: they pull the state, also in clusters with members
+//! Tests of state transfers to members that the log cannot bring up to date, including from members
 //! of the previous release.
 
 use crate::cluster::{
@@ -15,7 +15,7 @@ const SHORT_LOG: [(&str, &str); 2] =
 const PATIENCE: Duration = Duration::from_secs(60);
 const RECIPIENT: Address = Address::repeat_byte(7);
 
-/// Sends a transfer, and waits until the log has moved far beyond it.
+/// Sends a value transfer, and waits until the log has moved far beyond it.
 async fn transfer_and_cut(net: &Devnet, client: &HttpClient) -> B256 {
     let (hash, raw) = transfer(&net.keys[0], 0, RECIPIENT);
     call(client, "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
@@ -25,22 +25,23 @@ async fn transfer_and_cut(net: &Devnet, client: &HttpClient) -> B256 {
     hash
 }
 
-/// Waits until `client` has what `other` has, with the history from before the transfer.
-async fn catches_up(client: HttpClient, other: HttpClient, hash: B256) {
-    let target = block_number(&other).await.unwrap();
-    let has_it = async || block_number(&client).await.filter(|number| *number > target);
-    eventually("the member catches up", PATIENCE, has_it).await;
+/// Waits until `client` has caught up with `peer`, and asserts that it has the history from before
+/// the state transfer.
+async fn catches_up(client: HttpClient, peer: HttpClient, hash: B256) {
+    let target = block_number(&peer).await.unwrap();
+    let has_caught_up = async || block_number(&client).await.filter(|number| *number > target);
+    eventually("the member catches up", PATIENCE, has_caught_up).await;
     assert_eq!(receipt(&client, hash).await["status"], "0x1");
     for (block, expected) in [("0x0", "0x0"), ("latest", "0x1")] {
         let balance =
             call(&client, "eth_getBalance", vec![RECIPIENT.to_string().into(), block.into()]);
         assert_eq!(balance.await.unwrap(), expected);
     }
-    assert_same_chain(&[other, client]).await;
+    assert_same_chain(&[peer, client]).await;
 }
 
-/// Kills a follower, and hands over to a member that has never heard from it and so keeps no log
-/// for it. Returns the ids of the dead member and of the remaining follower.
+/// Kills a follower, and transfers leadership to a member that has had no response from it and so
+/// retains no log for it. Returns the ids of the dead member and of the remaining follower.
 async fn leave_one_behind(net: &mut Devnet) -> (u64, u64) {
     let old = net.leader;
     let late = old % 3 + 1;
@@ -58,10 +59,10 @@ async fn member_behind_the_compacted_log_fetches_state_from_a_follower_once() {
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start_with(dir.path(), &["--block-time", "0.03"], &SHORT_LOG);
     let (late, follower) = leave_one_behind(&mut net).await;
-    let other = net.node(follower).client();
-    let hash = transfer_and_cut(&net, &other).await;
+    let peer = net.node(follower).client();
+    let hash = transfer_and_cut(&net, &peer).await;
     net.node(late).restart();
-    catches_up(net.node(late).client(), other, hash).await;
+    catches_up(net.node(late).client(), peer, hash).await;
 
     let log = fs::read_to_string(net.node(late).datadir.join("node.log")).unwrap();
     assert_eq!(log.matches("snapshot installed").count(), 1, "{log}");
@@ -71,37 +72,37 @@ async fn member_behind_the_compacted_log_fetches_state_from_a_follower_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn member_that_cannot_unwind_fetches_state_at_runtime_and_at_startup() {
-    for is_away in [false, true] {
+    for is_down in [false, true] {
         let dir = tempfile::tempdir().unwrap();
         let mut net = Devnet::start(dir.path(), &["--block-time", "0"]);
         let leader = net.node(net.leader).client();
-        let short = net.leader % 3 + 1;
-        let ask = async |method, params| call(&leader, method, params).await.unwrap();
+        let short_history_id = net.leader % 3 + 1;
+        let call_leader = async |method, params| call(&leader, method, params).await.unwrap();
         let pay = async |key| {
             let (hash, raw) = transfer(key, 0, RECIPIENT);
-            ask("eth_sendRawTransaction", vec![raw.into()]).await;
+            call_leader("eth_sendRawTransaction", vec![raw.into()]).await;
             hash
         };
         let keys = net.keys.clone();
-        let node = net.node(short);
+        let node = net.node(short_history_id);
         node.set("BLOCKRAFT_HISTORY", "2".to_owned());
         node.replace().await;
         let client = node.client();
         let kept = pay(&keys[0]).await;
         receipt(&client, kept).await;
-        let snapshot = ask("evm_snapshot", vec![]).await;
+        let snapshot = call_leader("evm_snapshot", vec![]).await;
         let reverted = pay(&keys[1]).await;
         let is_pruned = async || {
-            ask("anvil_mine", vec![json!(2)]).await;
+            call_leader("anvil_mine", vec![json!(2)]).await;
             call(&client, "eth_getBalance", vec![json!(RECIPIENT), json!("0x1")]).await.err()
         };
         eventually("the member prunes the snapshot's state", PATIENCE, is_pruned).await;
-        if is_away {
+        if is_down {
             node.kill();
         }
-        assert_eq!(ask("evm_revert", vec![snapshot]).await, true);
+        assert_eq!(call_leader("evm_revert", vec![snapshot]).await, true);
         let later = pay(&keys[2]).await;
-        if is_away {
+        if is_down {
             node.restart();
         }
         receipt(&client, later).await;
@@ -123,10 +124,10 @@ async fn state_transfer_works_from_a_member_of_the_previous_release() {
     let flags = ["--block-time", "0.03"];
     let mut net = Devnet::start_program(&program, 3, &chain, &flags, &SHORT_LOG);
     let (late, follower) = leave_one_behind(&mut net).await;
-    let other = net.node(follower).client();
-    let hash = transfer_and_cut(&net, &other).await;
+    let peer = net.node(follower).client();
+    let hash = transfer_and_cut(&net, &peer).await;
     net.node(late).restart();
-    catches_up(net.node(late).client(), other, hash).await;
+    catches_up(net.node(late).client(), peer, hash).await;
     let log = fs::read_to_string(net.node(late).datadir.join("node.log")).unwrap();
     assert!(log.contains("snapshot installed"), "{log}");
 }

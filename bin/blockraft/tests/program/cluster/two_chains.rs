@@ -1,5 +1,5 @@
-//! Operators' mistakes that could make two chains of one, and members that lose touch with their
-//! cluster.
+//! Tests of operator mistakes that could split a chain in two, and of members that lose contact
+//! with their cluster.
 
 use crate::cluster::{
     distributed::leader,
@@ -48,8 +48,8 @@ async fn until_ready(node: &Node) {
 }
 
 async fn until_fault(node: &Node, text: &str) {
-    let has_it = async || status(node).await?["fault"].as_str()?.contains(text).then_some(());
-    eventually(text, PATIENCE, has_it).await;
+    let has_fault = async || status(node).await?["fault"].as_str()?.contains(text).then_some(());
+    eventually(text, PATIENCE, has_fault).await;
 }
 
 /// Kills a node and waits until its port has closed.
@@ -64,7 +64,7 @@ async fn lead(net: &mut Devnet, id: u64) {
     }
 }
 
-/// Sends the first transfer of a key, and waits for its receipt.
+/// Sends an account's first value transfer through member `id`, and waits for its receipt.
 pub(super) async fn pay(net: &mut Devnet, id: u64, key: usize) -> (B256, String) {
     let (hash, raw) = transfer(&net.keys[key], 0, Address::repeat_byte(1));
     let client = net.node(id).client();
@@ -228,16 +228,17 @@ async fn sole_voter_refuses_to_start_until_its_lost_log_is_restored_or_abandoned
     let (first, _) = pay(&mut net, 1, 0).await;
     net.stop();
     let datadir = net.node(1).datadir.clone();
-    let (log, aside) = (datadir.join("log"), dir.path().join("log"));
+    let log = datadir.join("log");
+    let moved_log = dir.path().join("log");
     let recover = || run(&datadir, &["recover", "--accept-log-loss"]);
     assert!(recover().unwrap_err().contains("has lost no entries"));
 
-    fs::rename(&log, &aside).unwrap();
+    fs::rename(&log, &moved_log).unwrap();
     net.node(1).restart();
     assert!(!net.node(1).ended().success());
-    let said = fs::read_to_string(datadir.join("node.log")).unwrap();
-    assert!(said.contains("--accept-log-loss") && !log.exists(), "{said}");
-    fs::rename(&aside, &log).unwrap();
+    let node_log = fs::read_to_string(datadir.join("node.log")).unwrap();
+    assert!(node_log.contains("--accept-log-loss") && !log.exists(), "{node_log}");
+    fs::rename(&moved_log, &log).unwrap();
     net.node(1).restart();
     until_ready(net.node(1)).await;
     assert!(net.node(1).terminate().success());
@@ -257,7 +258,8 @@ async fn restored_node_never_serves_alongside_a_cluster_with_the_same_name() {
     run(&net.node(1).datadir, &["snapshot", "save", backup.to_str().unwrap()]).unwrap();
     pay(&mut net, 1, 1).await;
 
-    // On one member of the living cluster: its first transaction is the cluster's.
+    // Restore the backup on one member of the running cluster: the first transaction that it
+    // accepts must reach that cluster.
     kill(net.node(3)).await;
     restore(net.node(3), &backup);
     net.node(3).restart();
@@ -371,7 +373,8 @@ async fn diverged_member_with_too_many_archived_chains_resyncs_only_after_one_is
     let refusal = run(&node.datadir, &["db", "retired", "remove", "../chain"]).unwrap_err();
     assert!(refusal.contains("no retired generation is named"), "{refusal}");
 
-    // The verdict lapses with the majority, and is reached again when that returns.
+    // The decision to abandon the chain expires without a majority, and is made again when one
+    // returns.
     kill(net.node(3)).await;
     until_fault(net.node(1), "start the members that are down").await;
     run(&net.node(1).datadir, &["db", "retired", "remove", "chain-2"]).unwrap();
@@ -407,7 +410,7 @@ async fn leader_with_a_wrong_state_root_rejoins_and_followers_keep_their_data() 
         };
         let before = identities(&net);
 
-        // Each run places the block at another moment of the members' rounds of probes.
+        // Each run produces the block at a different point in the members' probe interval.
         tokio::time::sleep(Duration::from_millis(run * 137 % 1000)).await;
         let (second, raw) = transfer(&net.keys[1], 0, Address::repeat_byte(1));
         call(&net.node(1).client(), "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();

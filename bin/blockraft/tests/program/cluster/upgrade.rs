@@ -1,5 +1,5 @@
-//! The upgrade window: a cluster of the previous release is upgraded member by member, and older
-//! members are refused.
+//! Tests of the upgrade window: a cluster of the previous release is upgraded member by member, and
+//! older members are refused.
 
 use crate::cluster::harness::{
     Devnet, Node, assert_same_chain, block_number, call, eventually, receipt, run, transfer,
@@ -45,7 +45,7 @@ pub(super) fn release(commit: &str) -> Option<PathBuf> {
     program
 }
 
-/// Transfers that are sent while the cluster changes.
+/// The shared state of the background task that sends value transfers during an upgrade.
 #[derive(Default)]
 struct Load {
     acknowledged: AtomicUsize,
@@ -62,8 +62,8 @@ impl Load {
     }
 }
 
-/// Sends transfers to one member after the other until told to stop. One that is down is passed
-/// over, as a balancer does; any other failure ends the test.
+/// Sends value transfers to the members in turn until the load is stopped. Like a load balancer, it
+/// skips a member that is down; any other failure fails the test.
 async fn send(key: PrivateKeySigner, clients: Vec<HttpClient>, load: Arc<Load>) -> Vec<B256> {
     let mut sent = Vec::new();
     let mut members = clients.iter().cycle();
@@ -94,7 +94,7 @@ async fn every_member_leads_once(net: &mut Devnet) {
             if status["leader"] == id {
                 return Some(());
             }
-            // Refused while the members get to know a leader.
+            // The command is refused until the members know a leader.
             let _ = run(&datadir, &["member", "move-leader", &id.to_string()]);
             None
         })
@@ -132,20 +132,21 @@ async fn upgrade_under_load(commit: &str) {
         // for the second part.
         let config = net.node(id).datadir.join("node.toml");
         let text = fs::read_to_string(&config).unwrap();
-        let kept: Vec<_> = text.lines().filter(|line| !line.starts_with("raft-tls-")).collect();
-        fs::write(&config, kept.join("\n")).unwrap();
+        let lines_without_tls: Vec<_> =
+            text.lines().filter(|line| !line.starts_with("raft-tls-")).collect();
+        fs::write(&config, lines_without_tls.join("\n")).unwrap();
         net.node(id).replace().await;
         every_member_leads_once(&mut net).await;
         load.goes_on().await;
     }
     let certificates = dir.path().join("certificates");
-    let made =
+    let output =
         crate::cluster::harness::blockraft(&["cluster", "cert", "--missing", "--node-id", "1,2,3"])
             .arg("--dir")
             .arg(&certificates)
             .output()
             .unwrap();
-    assert!(made.status.success(), "{made:?}");
+    assert!(output.status.success(), "{output:?}");
     for optional in ["true", "false"] {
         for id in 1..=3 {
             let file = |name: String| certificates.join(name).display().to_string();
@@ -177,15 +178,16 @@ fn roll_back(node: &mut Node, program: &Path) {
     fs::rename(&node.datadir, &upgraded).unwrap();
     let mut init = std::process::Command::new(program);
     init.args(["init", "--node-id", &node.id.to_string(), "--datadir"]).arg(&node.datadir);
-    let made = init.arg("--genesis").arg(upgraded.join("genesis.json")).output().unwrap();
-    assert!(made.status.success(), "{made:?}");
+    let output = init.arg("--genesis").arg(upgraded.join("genesis.json")).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
     for file in ["node.toml", "node.log"] {
         fs::copy(upgraded.join(file), node.datadir.join(file)).unwrap();
     }
     node.restart_as(program);
 }
 
-/// Sends the first transfer of a key through a member, until the member has its receipt.
+/// Sends an account's first value transfer through member `id`, and retries until that member has
+/// its receipt.
 async fn pay(net: &mut Devnet, id: u64, key: usize) -> B256 {
     let (hash, raw) = transfer(&net.keys[key], 0, Address::repeat_byte(1));
     let client = net.node(id).client();
@@ -199,8 +201,8 @@ async fn pay(net: &mut Devnet, id: u64, key: usize) -> B256 {
     hash
 }
 
-/// Upgrades a cluster of a release before the window member by member, and then lets that release
-/// join again.
+/// Upgrades a cluster of an unsupported release member by member, and then lets that release try to
+/// rejoin. Asserts that it is refused as leader, as follower and as new member.
 async fn is_refused_as_leader_follower_and_newcomer(commit: &str) {
     let dir = tempfile::tempdir().unwrap();
     let Some(program) = release(commit) else { return };

@@ -1,4 +1,4 @@
-//! Transactions as wallets and load generators send them, over three members.
+//! Tests that send transactions to three members in the patterns of wallets and load generators.
 
 use crate::cluster::harness::{
     CHAIN_ID, Devnet, call, eventually, quantity, receipt, signed, transfer,
@@ -17,11 +17,11 @@ use std::time::Duration;
 
 const RECEIVER: Address = Address::repeat_byte(1);
 
-/// How a load generator sends. None sends a refused transaction again.
+/// The sending pattern of a load generator. No generator retries a refused transaction.
 struct Pattern {
     name: &'static str,
     senders: usize,
-    /// Transactions of each sender.
+    /// The number of transactions that each sender sends.
     count: u64,
     batch: usize,
     in_flight: usize,
@@ -82,7 +82,7 @@ async fn transaction_is_visible_on_the_member_that_acknowledged_it() {
     let dir = tempfile::tempdir().unwrap();
     let net = Devnet::start(dir.path(), &["--block-time", "0.25"]);
     let clients: Vec<_> = net.nodes.iter().map(|node| node.client()).collect();
-    let key: _ = &net.keys[0];
+    let key = &net.keys[0];
     for (sent, client) in (0..300).zip(clients.iter().cycle()) {
         let (hash, raw) = transfer(key, sent, RECEIVER);
         send(client, &[raw]).await;
@@ -101,7 +101,7 @@ async fn blocks_fill_by_gas_used_and_mining_continues_until_the_base_fee_drops()
     let net = Devnet::start(dir.path(), &["--block-time", "0", "--gas-limit", "2000000"]);
     let client = net.nodes[0].client();
     let key = &net.keys[0];
-    let of_key = |nonce, gas_limit, max_fee_per_gas, to, input| {
+    let sign_with_key = |nonce, gas_limit, max_fee_per_gas, to, input| {
         let tx = TxEip1559 {
             chain_id: CHAIN_ID,
             nonce,
@@ -114,7 +114,7 @@ async fn blocks_fill_by_gas_used_and_mining_continues_until_the_base_fee_drops()
         signed(key, tx)
     };
     let generous =
-        |nonce| of_key(nonce, 1_000_000, 10_u128.pow(11), TxKind::Call(RECEIVER), bytes!());
+        |nonce| sign_with_key(nonce, 1_000_000, 10_u128.pow(11), TxKind::Call(RECEIVER), bytes!());
     let (hashes, raw): (Vec<_>, Vec<_>) = (0..40).map(generous).unzip();
     send(&client, &raw).await;
     let first = receipt(&client, hashes[0]).await;
@@ -124,7 +124,7 @@ async fn blocks_fill_by_gas_used_and_mining_continues_until_the_base_fee_drops()
     // Each fills its block with an invalid instruction, which lifts the base fee above what the
     // next one pays.
     let price = quantity(&call(&client, "eth_baseFee", vec![]).await.unwrap()).into();
-    let burner = |nonce| of_key(nonce, 2_000_000, price, TxKind::Create, bytes!("fe"));
+    let burner = |nonce| sign_with_key(nonce, 2_000_000, price, TxKind::Create, bytes!("fe"));
     let (hashes, raw): (Vec<_>, Vec<_>) = (40..44).map(burner).unzip();
     send(&client, &raw).await;
     let mined = quantity(&receipt(&client, hashes[3]).await["blockNumber"]);

@@ -1,11 +1,13 @@
-//! A lasting fork as a shared test network: resets, Tenderly's methods, and an explorer.
+//! Tests a persistent fork as a shared test network: resets, Tenderly's methods, and the methods of
+//! block explorers.
 
 use super::harness::{ALICE, BOB, Node, STORE, Upstream, hex, unknown_method};
 use alloy_primitives::B256;
 use serde_json::{Value, json};
 use std::fs;
 
-/// `balanceOf` returns the low 128 bits of the slot that its argument names.
+/// Bytecode of a token whose `balanceOf` returns the low 128 bits of the slot given by its
+/// argument.
 const TOKEN: &str = "600435 54 60801b 60801c 600052 60206000f3";
 
 #[test]
@@ -13,8 +15,9 @@ fn persistent_fork_keeps_its_new_fork_block_after_a_reset() {
     let upstream = Upstream::start("anvil");
     let store = upstream.node.deploy(STORE);
     [1, 2, 3].into_iter().for_each(|value| drop(upstream.node.store(&store, 1, value)));
-    let line = format!("dev --datadir data --chain-id 77 --retries 0 -f {}@3", upstream.url);
-    let fork = Node::start(&upstream.folder, &line);
+    let command_line =
+        format!("dev --datadir data --chain-id 77 --retries 0 -f {}@3", upstream.url);
+    let fork = Node::start(&upstream.folder, &command_line);
     let state = |fork: &Node| (fork.head(), fork.slot(&store, 1), fork.slot(&store, 2));
     let reset =
         |fork: &Node, forking: Value| fork.try_call("anvil_reset", json!([{ "forking": forking }]));
@@ -31,7 +34,7 @@ fn persistent_fork_keeps_its_new_fork_block_after_a_reset() {
     );
     assert_eq!(state(&fork), (4, 2, 9));
     let genesis = upstream.folder.path().join("data/genesis.json");
-    let first_genesis = fs::read(&genesis).unwrap();
+    let original_genesis = fs::read(&genesis).unwrap();
     for (number, value) in [(2, 1), (4, 3)] {
         reset(&fork, json!({ "blockNumber": number })).unwrap();
         assert_eq!(state(&fork), (number, value, 0));
@@ -39,13 +42,13 @@ fn persistent_fork_keeps_its_new_fork_block_after_a_reset() {
     }
     drop(fork);
 
-    // The state of a process that was killed after the switch of the chain, and before that of the
-    // genesis file.
+    // Simulate a process that was killed after it switched to the new chain, but before it replaced
+    // the genesis file.
     fs::rename(&genesis, upstream.folder.path().join("data/generation-4/genesis.json")).unwrap();
-    fs::write(&genesis, first_genesis).unwrap();
+    fs::write(&genesis, original_genesis).unwrap();
     upstream.proxy.lock().refuse = Some(|_| Some(503));
-    for line in [line.as_str(), "dev --datadir data"] {
-        let fork = Node::start(&upstream.folder, line);
+    for command_line in [command_line.as_str(), "dev --datadir data"] {
+        let fork = Node::start(&upstream.folder, command_line);
         assert_eq!((state(&fork), fork.call("eth_chainId", json!([]))), ((5, 3, 8), json!("0x4d")));
     }
 }
@@ -117,13 +120,13 @@ fn tenderly_methods_return_compatible_results() {
 #[test]
 fn explorer_methods_serve_blocks_before_the_fork_block() {
     let upstream = Upstream::start("anvil");
-    let real = &upstream.node;
-    let store = real.deploy(STORE);
-    let receipts = [1, 2].map(|value| real.store(&store, 1, value));
+    let upstream_node = &upstream.node;
+    let store = upstream_node.deploy(STORE);
+    let receipts = [1, 2].map(|value| upstream_node.store(&store, 1, value));
     let fork = upstream.fork("");
     for (number, receipt) in [2, 3].into_iter().zip(receipts) {
         let hash = json!([receipt["transactionHash"]]);
-        for (method, params, parts) in [
+        for (method, params, pointers) in [
             ("erigon_getHeaderByNumber", json!([number]), &["/hash", "/gasUsed"][..]),
             (
                 "ots_getBlockDetails",
@@ -148,11 +151,12 @@ fn explorer_methods_serve_blocks_before_the_fork_block() {
             ("ots_getInternalOperations", hash.clone(), &[""]),
             ("ots_getTransactionError", hash, &[""]),
         ] {
-            let [ours, theirs] = [&fork, real].map(|node| node.call(method, params.clone()));
-            for part in parts {
+            let [from_fork, from_upstream] =
+                [&fork, upstream_node].map(|node| node.call(method, params.clone()));
+            for part in pointers {
                 assert_eq!(
-                    ours.pointer(part),
-                    Some(theirs.pointer(part).unwrap()),
+                    from_fork.pointer(part),
+                    Some(from_upstream.pointer(part).unwrap()),
                     "{method} {part}"
                 );
             }
@@ -173,7 +177,7 @@ fn address_search_continues_before_the_fork_block() {
     let search = |direction: &str, block: u64, size: u64| {
         let page =
             fork.call(&format!("ots_searchTransactions{direction}"), json!([BOB, block, size]));
-        let [blocks, of_receipts] = ["txs", "receipts"].map(|key| {
+        let [blocks, receipt_blocks] = ["txs", "receipts"].map(|key| {
             page[key]
                 .as_array()
                 .unwrap()
@@ -181,7 +185,7 @@ fn address_search_continues_before_the_fork_block() {
                 .map(|it| it["blockNumber"].clone())
                 .collect::<Vec<_>>()
         });
-        assert_eq!(blocks, of_receipts);
+        assert_eq!(blocks, receipt_blocks);
         (blocks, page["firstPage"] == true, page["lastPage"] == true)
     };
     let page = |blocks: &[u64], is_first, is_last| {
@@ -220,14 +224,14 @@ fn an_account_keeps_its_upstream_storage_when_its_code_is_removed() {
 fn loading_anvil_state_into_a_persistent_fork_imports_its_receipts() {
     let upstream = Upstream::start("anvil");
     let store = upstream.node.deploy(STORE);
-    let old = upstream.fork("");
-    let receipt = old.store(&store, 1, 7);
-    let line = format!("dev --datadir data -f {}", upstream.url);
-    let mut fork = Node::start(&upstream.folder, &line);
-    fork.call("anvil_loadState", json!([old.call("anvil_dumpState", json!([]))]));
+    let anvil_fork = upstream.fork("");
+    let receipt = anvil_fork.store(&store, 1, 7);
+    let command_line = format!("dev --datadir data -f {}", upstream.url);
+    let mut fork = Node::start(&upstream.folder, &command_line);
+    fork.call("anvil_loadState", json!([anvil_fork.call("anvil_dumpState", json!([]))]));
     fork.store(&store, 2, 8);
     drop(fork);
-    fork = Node::start(&upstream.folder, &line);
+    fork = Node::start(&upstream.folder, &command_line);
     let loaded = fork.call("eth_getTransactionReceipt", json!([receipt["transactionHash"]]));
     for key in ["blockNumber", "gasUsed", "logsBloom"] {
         assert_eq!(loaded[key], receipt[key], "{key}");

@@ -1,19 +1,19 @@
-//! The chain of a fork: its state, its blocks, and what comes from the upstream.
+//! Tests a fork's state and blocks, and the data that it serves from the upstream.
 
 use super::harness::{ALICE, BOB, Node, STORE, Upstream, hex};
 use serde_json::{Value, json};
 
-/// With input it writes 7 into slot 1; without, it destroys itself.
+/// Bytecode that writes 7 into slot 1 if it is called with input, and self-destructs otherwise.
 const DOOMED: &str = "3615600b57 6007600155 00 5b33ff";
 
 #[test]
 fn fork_and_upstream_execute_the_same_transactions_identically() {
     let upstream = Upstream::start("anvil --hardfork shanghai");
-    let real = &upstream.node;
-    let store = real.deploy(STORE);
-    let doomed = real.deploy(DOOMED);
-    real.send(json!({ "to": doomed, "data": "0x01", "value": "0x5" }));
-    (1..=3).for_each(|slot| drop(real.store(&store, slot, 10 * slot)));
+    let upstream_node = &upstream.node;
+    let store = upstream_node.deploy(STORE);
+    let destructible = upstream_node.deploy(DOOMED);
+    upstream_node.send(json!({ "to": destructible, "data": "0x01", "value": "0x5" }));
+    (1..=3).for_each(|slot| drop(upstream_node.store(&store, slot, 10 * slot)));
     let fork = upstream.fork("--hardfork shanghai");
     let snapshot = fork.call("evm_snapshot", json!([]));
 
@@ -22,17 +22,22 @@ fn fork_and_upstream_execute_the_same_transactions_identically() {
             node.store(&store, 1, 0),
             node.store(&store, 2, 21),
             node.store(&store, 4, 40),
-            node.send(json!({ "to": doomed })),
+            node.send(json!({ "to": destructible })),
             node.store(&store, 1, 0),
         ];
         let receipts = receipts.map(|receipt| {
             ["status", "gasUsed", "logsBloom", "blockNumber"].map(|key| receipt[key].clone())
         });
-        let gone = ["eth_getCode", "eth_getBalance"]
-            .map(|method| node.call(method, json!([doomed, "latest"])));
-        (receipts, [1, 2, 3, 4].map(|slot| node.slot(&store, slot)), gone, node.slot(&doomed, 1))
+        let destroyed_account = ["eth_getCode", "eth_getBalance"]
+            .map(|method| node.call(method, json!([destructible, "latest"])));
+        (
+            receipts,
+            [1, 2, 3, 4].map(|slot| node.slot(&store, slot)),
+            destroyed_account,
+            node.slot(&destructible, 1),
+        )
     };
-    let expected = run(real);
+    let expected = run(upstream_node);
     let got = run(&fork);
     assert_eq!(got, expected);
     assert_eq!((got.1, &got.2[0], got.3), ([0, 21, 30, 40], &json!("0x"), 0));
@@ -40,7 +45,7 @@ fn fork_and_upstream_execute_the_same_transactions_identically() {
     // Neither the upstream's later blocks nor a revert changes a base value.
     fork.call("evm_revert", json!([snapshot]));
     assert_eq!(
-        ([1, 2, 3, 4].map(|slot| fork.slot(&store, slot)), fork.slot(&doomed, 1)),
+        ([1, 2, 3, 4].map(|slot| fork.slot(&store, slot)), fork.slot(&destructible, 1)),
         ([10, 20, 30, 0], 7)
     );
     fork.call("anvil_setBalance", json!([store, "0x9"]));
@@ -58,17 +63,17 @@ fn fork_and_upstream_execute_the_same_transactions_identically() {
 #[test]
 fn fork_serves_upstream_blocks_only_up_to_the_fork_block() {
     let upstream = Upstream::start("anvil");
-    let real = &upstream.node;
-    let store = real.deploy(STORE);
-    let old = [1, 2, 3].map(|value| real.store(&store, 1, value));
+    let upstream_node = &upstream.node;
+    let store = upstream_node.deploy(STORE);
+    let old_receipts = [1, 2, 3].map(|value| upstream_node.store(&store, 1, value));
     let fork = upstream.fork("");
-    let forked = real.head();
-    let later = real.store(&store, 1, 99);
+    let fork_block_number = upstream_node.head();
+    let later = upstream_node.store(&store, 1, 99);
     let local = fork.store(&store, 1, 4);
-    real.call("evm_mine", json!([]));
+    upstream_node.call("evm_mine", json!([]));
 
-    for number in [forked - 1, forked] {
-        let block = real.call("eth_getBlockByNumber", json!([hex(number), true]));
+    for number in [fork_block_number - 1, fork_block_number] {
+        let block = upstream_node.call("eth_getBlockByNumber", json!([hex(number), true]));
         let by_hash = json!({ "blockHash": block["hash"] });
         let tx = &block["transactions"][0]["hash"];
         for (method, params) in [
@@ -86,19 +91,22 @@ fn fork_serves_upstream_blocks_only_up_to_the_fork_block() {
         ] {
             assert_eq!(
                 fork.call(method, params.clone()),
-                real.call(method, params),
+                upstream_node.call(method, params),
                 "{method} at {number}"
             );
         }
     }
     let head = fork.call("eth_getBlockByNumber", json!(["latest", false]));
-    assert_eq!((&head["hash"], &head["parentHash"]), (&local["blockHash"], &old[2]["blockHash"]));
+    assert_eq!(
+        (&head["hash"], &head["parentHash"]),
+        (&local["blockHash"], &old_receipts[2]["blockHash"])
+    );
     assert_eq!(
         head["baseFeePerGas"],
-        real.call("eth_getBlockByHash", json!([later["blockHash"], false]))["baseFeePerGas"]
+        upstream_node.call("eth_getBlockByHash", json!([later["blockHash"], false]))["baseFeePerGas"]
     );
     for (method, params) in [
-        ("eth_getBlockByNumber", json!([hex(forked + 2), false])),
+        ("eth_getBlockByNumber", json!([hex(fork_block_number + 2), false])),
         ("eth_getBlockByHash", json!([later["blockHash"], false])),
         ("eth_getTransactionByHash", json!([later["transactionHash"]])),
         ("eth_getTransactionReceipt", json!([later["transactionHash"]])),
@@ -118,45 +126,48 @@ fn fork_serves_upstream_blocks_only_up_to_the_fork_block() {
         store
     );
 
-    let everything = json!([{ "fromBlock": "earliest", "address": store }]);
+    let all_logs_filter = json!([{ "fromBlock": "earliest", "address": store }]);
     let logs: Vec<_> =
-        old.iter().chain([&local]).map(|receipt| receipt["logs"][0].clone()).collect();
-    assert_eq!(fork.call("eth_getLogs", everything.clone()), json!(logs));
-    let filter = json!([fork.call("eth_newFilter", everything)]);
+        old_receipts.iter().chain([&local]).map(|receipt| receipt["logs"][0].clone()).collect();
+    assert_eq!(fork.call("eth_getLogs", all_logs_filter.clone()), json!(logs));
+    let filter = json!([fork.call("eth_newFilter", all_logs_filter)]);
     assert_eq!(fork.call("eth_getFilterLogs", filter.clone()), json!(logs));
     let poll = || fork.call("eth_getFilterChanges", filter.clone());
     assert_eq!([poll(), poll()], [json!(logs), json!([])]);
-    let fees = json!(["0x3", hex(forked + 1), [50]]);
-    let joined = fork.call("eth_feeHistory", fees.clone());
-    let whole = real.call("eth_feeHistory", fees);
+    let fees = json!(["0x3", hex(fork_block_number + 1), [50]]);
+    let fork_history = fork.call("eth_feeHistory", fees.clone());
+    let upstream_history = upstream_node.call("eth_feeHistory", fees);
     for key in ["oldestBlock", "baseFeePerGas", "gasUsedRatio"] {
-        assert_eq!(joined[key], whole[key], "{key}");
+        assert_eq!(fork_history[key], upstream_history[key], "{key}");
     }
-    // BLOCKHASH of the block three before the one of the call.
+    // The code returns `BLOCKHASH(NUMBER - 3)`.
     let hash = fork.call("eth_call", json!([{ "data": "0x600343034060005260206000f3" }, "latest"]));
-    assert_eq!(hash, real.call("eth_getBlockByNumber", json!([hex(forked - 2), false]))["hash"]);
+    assert_eq!(
+        hash,
+        upstream_node.call("eth_getBlockByNumber", json!([hex(fork_block_number - 2), false]))["hash"]
+    );
 }
 
 #[test]
 fn fork_at_a_transaction_includes_its_block_up_to_that_transaction() {
     let upstream = Upstream::start("anvil");
-    let real = &upstream.node;
-    let store = real.deploy(STORE);
-    real.call("evm_setAutomine", json!([false]));
+    let upstream_node = &upstream.node;
+    let store = upstream_node.deploy(STORE);
+    upstream_node.call("evm_setAutomine", json!([false]));
     let hashes = [1, 2, 3].map(|value: u64| {
         let data = format!("0x{:064x}{value:064x}", 1);
-        real.call(
+        upstream_node.call(
             "eth_sendTransaction",
             json!([{ "from": ALICE, "to": store, "data": data, "gas": "0x186a0" }]),
         )
     });
-    real.call("evm_mine", json!([]));
+    upstream_node.call("evm_mine", json!([]));
     let fork = upstream.fork(&format!("--fork-transaction-hash {}", hashes[1].as_str().unwrap()));
-    let [ours, theirs] =
-        [&fork, real].map(|node| node.call("eth_getBlockByNumber", json!(["latest", false])));
-    assert_eq!((fork.slot(&store, 1), &ours["transactions"]), (2, &json!(hashes[..2])));
+    let [fork_block, upstream_block] = [&fork, upstream_node]
+        .map(|node| node.call("eth_getBlockByNumber", json!(["latest", false])));
+    assert_eq!((fork.slot(&store, 1), &fork_block["transactions"]), (2, &json!(hashes[..2])));
     for key in ["number", "parentHash", "timestamp", "baseFeePerGas", "miner"] {
-        assert_eq!(ours[key], theirs[key], "{key}");
+        assert_eq!(fork_block[key], upstream_block[key], "{key}");
     }
 }
 
@@ -197,18 +208,18 @@ fn persistent_fork_keeps_working_while_its_upstream_is_down() {
     let upstream = Upstream::start("anvil");
     let store = upstream.node.deploy(STORE);
     [1, 2].into_iter().for_each(|slot| drop(upstream.node.store(&store, slot, 7)));
-    let line = format!("dev --datadir data --retries 0 --fork-url {}", upstream.url);
-    let fork = Node::start(&upstream.folder, &line);
-    // A read does not wait until its value is logged, but the next block does.
+    let command_line = format!("dev --datadir data --retries 0 --fork-url {}", upstream.url);
+    let fork = Node::start(&upstream.folder, &command_line);
+    // A read does not wait until its base value is in the Raft log, but the next block does.
     assert_eq!(fork.slot(&store, 2), 7);
     let receipt = fork.store(&store, 1, 0);
     drop(fork);
 
     upstream.node.call("evm_mine", json!([]));
     upstream.proxy.lock().refuse = Some(|_| Some(503));
-    let other = Node::try_start(&upstream.folder, &format!("{line} --fork-block-number 1"));
+    let other = Node::try_start(&upstream.folder, &format!("{command_line} --fork-block-number 1"));
     assert!(other.err().unwrap().contains("at block 3, not 1"));
-    let fork = Node::start(&upstream.folder, &line);
+    let fork = Node::start(&upstream.folder, &command_line);
     assert_eq!(
         fork.call("eth_getTransactionReceipt", json!([receipt["transactionHash"]])),
         receipt
@@ -268,9 +279,9 @@ fn saved_state_pins_its_fork_block_and_is_rejected_by_a_different_fork() {
     std::fs::write(upstream.folder.path().join("state"), bytes).unwrap();
     upstream.node.store(&store, 1, 9);
 
-    let again = upstream.fork("--load-state state --no-storage-caching");
+    let restored = upstream.fork("--load-state state --no-storage-caching");
     upstream.take_requests();
-    assert_eq!([1, 2].map(|slot| again.slot(&store, slot)), [7, 8]);
+    assert_eq!([1, 2].map(|slot| restored.slot(&store, slot)), [7, 8]);
     assert_eq!(upstream.take_requests(), [[""; 0]; 0], "the state has what its fork had read");
     let refusal = upstream.fork("").try_call("anvil_loadState", json!([state])).unwrap_err();
     assert!(refusal.contains("at block 2 (") && refusal.contains("at block 3 ("), "{refusal}");

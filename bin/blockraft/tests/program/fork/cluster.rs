@@ -1,4 +1,4 @@
-//! Forks of several members, whose base values are in the log.
+//! Tests forks that run on several members, which share their base values through the Raft log.
 
 use super::harness::{ALICE, BOB, Client, KEY, Node, STORE, Upstream, hex, until};
 use crate::cluster::harness::{Devnet, blockraft, free_ports, quantity, run, signal};
@@ -6,25 +6,27 @@ use blockraft_test_support::NodeProcess;
 use serde_json::{Value, json};
 use std::{fs, path::Path, thread};
 
+/// Environment variables that make members take snapshots often and retain few log entries.
 const SHORT_LOG: [(&str, &str); 2] =
     [("BLOCKRAFT_RAFT_SNAPSHOT_ENTRIES", "10"), ("BLOCKRAFT_RAFT_LOG_ENTRIES_KEPT", "2")];
 
-fn client(net: &mut Devnet, id: u64) -> Client {
-    Client::new(net.node(id).url.rsplit(':').next().unwrap().parse().unwrap())
+fn client(devnet: &mut Devnet, id: u64) -> Client {
+    Client::new(devnet.node(id).url.rsplit(':').next().unwrap().parse().unwrap())
 }
 
-fn start(upstream: &Upstream, settings: &[(&str, &str)]) -> Devnet {
+/// Starts a three-member devnet that forks `upstream` and impersonates all accounts.
+fn start(upstream: &Upstream, env_vars: &[(&str, &str)]) -> Devnet {
     let flags = ["--block-time", "0", "--retries", "0", "--fork-url", &upstream.url];
-    let mut net = Devnet::start_with(&upstream.folder.path().join("net"), &flags, settings);
-    client(&mut net, 1).call("anvil_autoImpersonateAccount", json!([true]));
-    net
+    let mut devnet = Devnet::start_with(&upstream.folder.path().join("net"), &flags, env_vars);
+    client(&mut devnet, 1).call("anvil_autoImpersonateAccount", json!([true]));
+    devnet
 }
 
 fn metric(client: &Client, name: &str) -> u64 {
     crate::cluster::distributed::metric(&format!("127.0.0.1:{}", client.port), name)
 }
 
-/// Mines blocks until all `members` have cut their present log, so that a new member needs a state
+/// Mines blocks until all `members` have cut their current log, so that a new member needs a state
 /// transfer.
 fn cut_log(members: &[Client]) {
     let applied = members.iter().map(|member| metric(member, "blockraft_raft_applied_index"));
@@ -40,6 +42,7 @@ fn trace(client: &Client, hash: &Value) -> Result<Value, String> {
     client.try_call("debug_traceTransaction", json!([hash, { "tracer": "prestateTracer" }]))
 }
 
+/// Returns whether the file at `path`, or any file below it, contains the provider's key.
 fn holds_the_key(path: &Path) -> bool {
     match fs::read_dir(path) {
         Ok(entries) => entries.flatten().any(|entry| holds_the_key(&entry.path())),
@@ -53,14 +56,14 @@ fn fork_failover_member_join_and_backup_work_without_the_upstream() {
     let sum = upstream.node.deploy_sum();
     let store = upstream.node.deploy(STORE);
     upstream.node.store(&store, 1, 7);
-    let mut net = start(&upstream, &SHORT_LOG);
-    let old = net.leader;
+    let mut devnet = start(&upstream, &SHORT_LOG);
+    let old_leader = devnet.leader;
     let folder = upstream.folder.path();
-    let [first, second] = [old % 3 + 1, (old + 1) % 3 + 1];
-    let members = [client(&mut net, first), client(&mut net, second)];
+    let [first, second] = [old_leader % 3 + 1, (old_leader + 1) % 3 + 1];
+    let members = [client(&mut devnet, first), client(&mut devnet, second)];
 
-    // The leader dies while the slots of a transaction are on their way.
-    let leader = net.node(old).pid;
+    // The leader is killed while it fetches the storage slots of a transaction.
+    let leader = devnet.node(old_leader).pid;
     let killed = std::sync::Once::new();
     upstream.proxy.lock().rewrite = Some(Box::new(move |call, _| {
         if call["method"] == "eth_getStorageAt" && call["params"][1] == format!("0x{:064x}", 100) {
@@ -69,11 +72,11 @@ fn fork_failover_member_join_and_backup_work_without_the_upstream() {
     }));
     let receipt = members[0].send(json!({ "to": sum }));
     assert_eq!(receipt["status"], "0x1");
-    assert_ne!(members[0].call("blockraft_status", json!([]))["leader"], old);
+    assert_ne!(members[0].call("blockraft_status", json!([]))["leader"], old_leader);
     let block = members[0].call("eth_getBlockByNumber", json!([receipt["blockNumber"], false]));
     assert!(quantity(&block["timestamp"]) < 1_001_000, "the clock goes on from the forked block");
 
-    // A value that one member has only read reaches the other without a request.
+    // A value that one member has only read reaches the other member without an upstream request.
     assert_eq!(members[0].slot(&store, 1), 7);
     upstream.proxy.lock().refuse = Some(|_| Some(503));
     until("the value to be logged", || {
@@ -83,12 +86,12 @@ fn fork_failover_member_join_and_backup_work_without_the_upstream() {
     assert!(missing.unwrap_err().contains("HTTP 503"));
     assert!(members[1].call("blockraft_status", json!([]))["upstreamFailure"].is_string());
 
-    let datadir = net.node(first).datadir.clone();
-    run(&datadir, &["member", "remove", &old.to_string()]).unwrap();
+    let datadir = devnet.node(first).datadir.clone();
+    run(&datadir, &["member", "remove", &old_leader.to_string()]).unwrap();
     cut_log(&members);
-    let new = net.start_stranger(4, folder.join("node-4"));
-    let address = format!("4={}/{}", new.raft, new.url.trim_start_matches("http://"));
-    let fourth = client(&mut net, 4);
+    let new_node = devnet.start_stranger(4, folder.join("node-4"));
+    let address = format!("4={}/{}", new_node.raft, new_node.url.trim_start_matches("http://"));
+    let fourth = client(&mut devnet, 4);
     until("the new node to be added", || run(&datadir, &["member", "add", &address]).ok());
     let hash = &receipt["transactionHash"];
     let head = json!([hex(members[0].head()), false]);
@@ -128,11 +131,11 @@ fn fork_failover_member_join_and_backup_work_without_the_upstream() {
     check(&Client::new(port));
     drop(restored);
 
-    // The new member has no URL, and asks one that has.
+    // The new member has no upstream URL, so it queries a member that has one.
     upstream.proxy.lock().refuse = None;
     assert_eq!(fourth.slot(&store, 2), 0);
     assert_eq!(fourth.call("eth_getBlockByNumber", json!(["0x1", false]))["number"], "0x1");
-    net.stop();
+    devnet.stop();
     assert!(!holds_the_key(&folder.join("net")) && !holds_the_key(&backup));
 }
 
@@ -141,9 +144,9 @@ fn fork_reset_replicates_to_every_member() {
     let upstream = Upstream::start("anvil");
     let store = upstream.node.deploy(STORE);
     [1, 2, 3].into_iter().for_each(|value| drop(upstream.node.store(&store, 1, value)));
-    let mut net = start(&upstream, &SHORT_LOG);
-    let [asked, absent] = [net.leader % 3 + 1, (net.leader + 1) % 3 + 1];
-    let member = client(&mut net, asked);
+    let mut devnet = start(&upstream, &SHORT_LOG);
+    let [queried_id, absent_id] = [devnet.leader % 3 + 1, (devnet.leader + 1) % 3 + 1];
+    let member = client(&mut devnet, queried_id);
     let folder = upstream.folder.path();
     let reset = |number: u64| {
         member.try_call("anvil_reset", json!([{ "forking": { "blockNumber": number } }]))
@@ -154,47 +157,47 @@ fn fork_reset_replicates_to_every_member() {
         until("the new chain", || {
             other.try_call("eth_getBlockByNumber", head.clone()).ok().filter(|it| *it == expected)
         });
-        // Slot 1 is the upstream's. Only the chain before the reset has slot 3.
+        // Slot 1 comes from the upstream. Slot 3 was written only before the reset.
         assert_eq!([1, 2, 3].map(|slot| other.slot(&store, slot)), [value, 8, 0]);
     };
     let old_genesis = folder.join("old.json");
-    fs::copy(net.node(asked).datadir.join("genesis.json"), &old_genesis).unwrap();
+    fs::copy(devnet.node(queried_id).datadir.join("genesis.json"), &old_genesis).unwrap();
     member.store(&store, 3, 9);
-    assert_eq!(client(&mut net, absent).slot(&store, 1), 3);
+    assert_eq!(client(&mut devnet, absent_id).slot(&store, 1), 3);
 
-    net.node(absent).kill();
+    devnet.node(absent_id).kill();
     assert!(reset(2).unwrap_err().contains("start, upgrade or remove it first"));
-    net.node(absent).restart();
+    devnet.node(absent_id).restart();
     until("the reset", || reset(2).ok());
     member.store(&store, 2, 8);
-    (1..=3).for_each(|id| wait_for_state(&client(&mut net, id), 1));
+    (1..=3).for_each(|id| wait_for_state(&client(&mut devnet, id), 1));
 
-    // One member misses a reset, and starts with the first genesis file. A node that is no member
-    // yet misses it too.
-    let datadir = net.node(asked).datadir.clone();
-    let new = net.start_stranger(4, folder.join("node-4"));
-    let address = format!("4={}/{}", new.raft, new.url.trim_start_matches("http://"));
+    // One member misses a reset, and restarts with the original genesis file. A node that has not
+    // joined yet also misses the reset.
+    let datadir = devnet.node(queried_id).datadir.clone();
+    let new_node = devnet.start_stranger(4, folder.join("node-4"));
+    let address = format!("4={}/{}", new_node.raft, new_node.url.trim_start_matches("http://"));
     until("the new node's genesis", || folder.join("node-4/genesis.json").exists().then_some(()));
-    net.node(absent).kill();
+    devnet.node(absent_id).kill();
     until("the reset", || reset(3).ok());
     member.store(&store, 2, 8);
-    net.node(absent).set("BLOCKRAFT_GENESIS", old_genesis.display().to_string());
-    net.node(absent).restart();
-    wait_for_state(&client(&mut net, absent), 2);
+    devnet.node(absent_id).set("BLOCKRAFT_GENESIS", old_genesis.display().to_string());
+    devnet.node(absent_id).restart();
+    wait_for_state(&client(&mut devnet, absent_id), 2);
 
-    cut_log(&[1, 2, 3].map(|id| client(&mut net, id)));
+    cut_log(&[1, 2, 3].map(|id| client(&mut devnet, id)));
     until("the new node to be added", || run(&datadir, &["member", "add", &address]).ok());
-    let fourth = client(&mut net, 4);
+    let fourth = client(&mut devnet, 4);
     wait_for_state(&fourth, 2);
     assert!(metric(&fourth, "blockraft_transfer_received_bytes_total") > 0);
     let genesis = |datadir: &Path| fs::read(datadir.join("genesis.json")).unwrap();
     assert_eq!(genesis(&folder.join("node-4")), genesis(&datadir));
 
     let head = member.head();
-    net.stop();
+    devnet.stop();
     upstream.proxy.lock().refuse = Some(|_| Some(503));
-    let mut net = start(&upstream, &[]);
-    for member in [1, 2, 3].map(|id| client(&mut net, id)) {
+    let mut devnet = start(&upstream, &[]);
+    for member in [1, 2, 3].map(|id| client(&mut devnet, id)) {
         assert_eq!((member.head(), member.slot(&store, 1), member.slot(&store, 2)), (head, 2, 8));
     }
 }
@@ -202,11 +205,11 @@ fn fork_reset_replicates_to_every_member() {
 #[test]
 fn all_members_of_a_forked_chain_use_the_upstream_state_value_committed_first() {
     let upstream = Upstream::start("anvil");
-    let stranger = BOB.replace('7', "8");
-    upstream.node.send(json!({ "to": stranger, "value": "0x1" }));
-    let mut net = start(&upstream, &[]);
-    let members = [1, 2, 3].map(|id| client(&mut net, id));
-    // Every request gets another balance.
+    let recipient = BOB.replace('7', "8");
+    upstream.node.send(json!({ "to": recipient, "value": "0x1" }));
+    let mut devnet = start(&upstream, &[]);
+    let members = [1, 2, 3].map(|id| client(&mut devnet, id));
+    // The upstream returns a different balance for every request.
     let balance = std::sync::atomic::AtomicU64::new(100);
     upstream.proxy.lock().rewrite = Some(Box::new(move |call, response| {
         if call["method"] == "eth_getAccountInfo" {
@@ -214,14 +217,14 @@ fn all_members_of_a_forked_chain_use_the_upstream_state_value_committed_first() 
                 json!(hex(balance.fetch_add(1, std::sync::atomic::Ordering::Relaxed)));
         }
     }));
-    let read = |member: &Client| member.call("eth_getBalance", json!([stranger, "latest"]));
+    let read = |member: &Client| member.call("eth_getBalance", json!([recipient, "latest"]));
     thread::scope(|scope| members.iter().for_each(|member| drop(scope.spawn(|| read(member)))));
-    let receipt = members[0].send(json!({ "to": stranger, "value": "0x1" }));
+    let receipt = members[0].send(json!({ "to": recipient, "value": "0x1" }));
     let traces = members
         .each_ref()
         .map(|member| until("the block", || trace(member, &receipt["transactionHash"]).ok()));
     assert!(traces.iter().all(|trace| *trace == traces[0]), "{traces:?}");
-    assert_eq!(quantity(&read(&members[2])), quantity(&traces[0][&stranger]["balance"]) + 1);
+    assert_eq!(quantity(&read(&members[2])), quantity(&traces[0][&recipient]["balance"]) + 1);
 }
 
 #[test]
@@ -229,11 +232,11 @@ fn genesis_file_reproduces_a_forked_chain_on_any_node() {
     let upstream = Upstream::start("anvil");
     let store = upstream.node.deploy(STORE);
     upstream.node.store(&store, 1, 7);
-    let line = format!(
+    let command_line = format!(
         "genesis --chain-id 77 --block-time 0 --fund {ALICE}=5 --out fork.json --fork-url {}",
         upstream.url
     );
-    let written = blockraft(&line.split(' ').collect::<Vec<_>>())
+    let written = blockraft(&command_line.split(' ').collect::<Vec<_>>())
         .current_dir(&upstream.folder)
         .output()
         .unwrap();

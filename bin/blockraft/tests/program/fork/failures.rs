@@ -1,4 +1,4 @@
-//! An upstream that throttles, fails or is gone.
+//! Tests forks whose upstream throttles requests, fails or is unreachable.
 
 use super::harness::{ALICE, BOB, KEY, Node, STORE, Upstream, until};
 use serde_json::{Value, json};
@@ -91,9 +91,9 @@ fn failed_fork_startup_reports_the_cause() {
         Node::try_start(&upstream.folder, &format!("anvil --retries 0 {flags}")).err().unwrap()
     };
     let url = &upstream.url;
-    let closed = crate::cluster::harness::free_ports(1);
+    let closed_port = crate::cluster::harness::free_ports(1);
     for (flags, reason) in [
-        (format!("-f http://127.0.0.1:{closed}/{KEY}"), "no connection to http://127.0.0.1"),
+        (format!("-f http://127.0.0.1:{closed_port}/{KEY}"), "no connection to http://127.0.0.1"),
         (format!("-f {url}@5"), "block 5 lies beyond the head"),
         (format!("-f {url} -f {}", other.url), "has chain id 324, not 31337"),
         (format!("-f {}", other.url), "zkSync"),

@@ -1,4 +1,5 @@
-//! Development nodes, and a proxy in front of one that counts, refuses and rewrites.
+//! Starts development nodes, and an HTTP proxy that records and refuses requests to such a node and
+//! rewrites its responses.
 
 use crate::cluster::harness::{blockraft, free_ports};
 use alloy_primitives::{B256, U256};
@@ -18,27 +19,28 @@ pub(super) use blockraft_test_support::until;
 
 pub(super) const ALICE: &str = "0xf39fd6e51aad88f6f4ce6ab8827279cfffb92266";
 pub(super) const BOB: &str = "0x70997970c51812dc3a010c7d01b50e0d17dc79c8";
-/// The part of the proxy's URL that stands for a provider's key.
+/// The path segment of the proxy's URL that imitates a provider's API key.
 pub(super) const KEY: &str = "s3cr3t-0f-the-provider";
 
-/// Stores its second word in the slot of its first, and logs.
+/// Bytecode that stores the second input word in the slot given by the first, and emits a log.
 pub(super) const STORE: &str = "60203560003555 60006000a0";
-/// Its constructor writes 1 into slots 1 to 200; a call returns their sum.
+/// Constructor of the sum contract. It writes 1 into slots 1 to 200.
 const SUM_INIT: &str = "60c85b6001815560019003806002575060198060196000396000f3";
+/// Runtime code of the sum contract. It returns the sum of slots 1 to 200.
 const SUM: &str = "600060c85b80548201915060019003806004575060005260206000f3";
 
-/// A node that is killed when the test ends.
+/// A development node's process with its RPC client. The process is killed on drop.
 pub(super) struct Node {
     client: Client,
     process: NodeProcess,
 }
 
 impl Node {
-    /// Starts `blockraft` with the arguments in `line`, using `folder` as working and home
-    /// directory. The error is its full output.
-    pub(super) fn try_start(folder: &TempDir, line: &str) -> Result<Self, String> {
+    /// Starts `blockraft` with the arguments in `command_line`, using `folder` as working and home
+    /// directory. Returns the process's full output as the error if it fails to start.
+    pub(super) fn try_start(folder: &TempDir, command_line: &str) -> Result<Self, String> {
         let port = free_ports(1);
-        let mut command = blockraft(&line.split_whitespace().collect::<Vec<_>>());
+        let mut command = blockraft(&command_line.split_whitespace().collect::<Vec<_>>());
         command
             .args(["--port", &port.to_string()])
             .current_dir(folder)
@@ -51,8 +53,9 @@ impl Node {
         Ok(Self { client: Client::new(port), process })
     }
 
-    pub(super) fn start(folder: &TempDir, line: &str) -> Self {
-        Self::try_start(folder, line).unwrap_or_else(|output| panic!("{line}: {output}"))
+    pub(super) fn start(folder: &TempDir, command_line: &str) -> Self {
+        Self::try_start(folder, command_line)
+            .unwrap_or_else(|output| panic!("{command_line}: {output}"))
     }
 
     pub(super) fn output(&self) -> String {
@@ -68,7 +71,7 @@ impl Deref for Node {
     }
 }
 
-/// A client of any node on this machine.
+/// An RPC client of a local node, with helpers for transactions and storage slots.
 #[derive(Clone)]
 pub(super) struct Client {
     pub(super) port: u16,
@@ -92,16 +95,17 @@ impl Client {
         crate::cluster::harness::quantity(&self.call("eth_blockNumber", json!([])))
     }
 
-    /// Sends a transaction of Alice's, and returns its receipt.
+    /// Sends a transaction from Alice, and waits for its receipt.
     pub(super) fn send(&self, mut tx: Value) -> Value {
-        (tx["from"], tx["gas"]) = (json!(ALICE), json!("0x989680"));
+        tx["from"] = json!(ALICE);
+        tx["gas"] = json!("0x989680");
         let hash = self.call("eth_sendTransaction", json!([tx]));
         until("a receipt", || {
             Some(self.call("eth_getTransactionReceipt", json!([hash]))).filter(Value::is_object)
         })
     }
 
-    /// Deploys code, and returns its address.
+    /// Deploys a contract with this runtime code, and returns its address.
     pub(super) fn deploy(&self, code: &str) -> Value {
         let code = code.replace(' ', "");
         let data = format!("0x60{:02x}80600b6000396000f3{code}", code.len() / 2);
@@ -119,7 +123,7 @@ impl Client {
         receipt["contractAddress"].take()
     }
 
-    /// Has a [`STORE`] contract write a slot.
+    /// Calls a [`STORE`] contract to write a slot, and returns the receipt.
     pub(super) fn store(&self, contract: &Value, slot: u64, value: u64) -> Value {
         self.send(json!({ "to": contract, "data": format!("0x{slot:064x}{value:064x}") }))
     }
@@ -137,17 +141,18 @@ pub(super) fn hex(number: u64) -> String {
 /// A hook with which the proxy rewrites the upstream's response to a call.
 type Rewrite = Box<dyn Fn(&Value, &mut Value) + Send>;
 
+/// The requests that the proxy has recorded, and the faults that it injects.
 #[derive(Default)]
 pub(super) struct Behaviour {
-    /// The methods of each HTTP request so far.
+    /// The JSON-RPC method names in each HTTP request received so far.
     pub(super) requests: Vec<Vec<String>>,
-    /// Returns the HTTP status with which the request of this index is refused.
+    /// Maps a request's index to the HTTP status that refuses it, or to `None` to forward it.
     pub(super) refuse: Option<fn(usize) -> Option<u16>>,
     pub(super) rewrite: Option<Rewrite>,
     pub(super) refuses_batches: bool,
 }
 
-/// A node behind a proxy.
+/// A development node behind a fault-injecting proxy, for use as the upstream of a fork.
 pub(super) struct Upstream {
     pub(super) node: Node,
     pub(super) proxy: Arc<Mutex<Behaviour>>,
@@ -156,24 +161,24 @@ pub(super) struct Upstream {
 }
 
 impl Upstream {
-    pub(super) fn start(line: &str) -> Self {
+    pub(super) fn start(command_line: &str) -> Self {
         let folder = tempfile::tempdir().unwrap();
-        let node = Node::start(&folder, line);
+        let node = Node::start(&folder, command_line);
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}/{KEY}", listener.local_addr().unwrap());
         let proxy = Arc::<Mutex<Behaviour>>::default();
-        let behaviour = Arc::downgrade(&proxy);
+        let proxy_state = Arc::downgrade(&proxy);
         let port = node.port;
         thread::spawn(move || {
             for stream in listener.incoming().flatten() {
-                let Some(behaviour) = behaviour.upgrade() else { return };
-                thread::spawn(move || serve(&stream, port, &behaviour));
+                let Some(proxy_state) = proxy_state.upgrade() else { return };
+                thread::spawn(move || serve(&stream, port, &proxy_state));
             }
         });
         Self { node, proxy, url, folder }
     }
 
-    /// Starts `blockraft anvil` on a fork.
+    /// Starts `blockraft anvil` as a fork of this upstream, with additional flags.
     pub(super) fn fork(&self, flags: &str) -> Node {
         Node::start(
             &self.folder,
@@ -184,14 +189,14 @@ impl Upstream {
         )
     }
 
-    /// Returns the requests since the last call.
+    /// Returns the method names of each request since the last call, and clears the record.
     pub(super) fn take_requests(&self) -> Vec<Vec<String>> {
         std::mem::take(&mut self.proxy.lock().requests)
     }
 }
 
-/// Serves one request of a connection.
-fn serve(mut stream: &TcpStream, port: u16, behaviour: &Mutex<Behaviour>) -> Option<()> {
+/// Reads one HTTP request from `stream`, and refuses it or forwards it to the node at `port`.
+fn serve(mut stream: &TcpStream, port: u16, proxy_state: &Mutex<Behaviour>) -> Option<()> {
     let mut reader = BufReader::new(stream);
     let head: Vec<String> =
         reader.by_ref().lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
@@ -199,17 +204,17 @@ fn serve(mut stream: &TcpStream, port: u16, behaviour: &Mutex<Behaviour>) -> Opt
     let request: Value = serde_json::from_reader(reader.take(len)).ok()?;
     let calls = request.as_array().cloned().unwrap_or_else(|| vec![request.clone()]);
     let refusal = {
-        let mut behaviour = behaviour.lock();
-        behaviour
+        let mut proxy_state = proxy_state.lock();
+        proxy_state
             .requests
             .push(calls.iter().map(|call| call["method"].as_str().unwrap().to_owned()).collect());
-        let refusal = behaviour.refuse.and_then(|refuse| refuse(behaviour.requests.len()));
-        refusal.or_else(|| (behaviour.refuses_batches && request.is_array()).then_some(405))
+        let refusal = proxy_state.refuse.and_then(|refuse| refuse(proxy_state.requests.len()));
+        refusal.or_else(|| (proxy_state.refuses_batches && request.is_array()).then_some(405))
     };
     let mut responses = Value::Null;
     if refusal.is_none() {
         responses = Client::new(port).post(&json!(calls).to_string()).ok()?;
-        if let Some(rewrite) = &behaviour.lock().rewrite {
+        if let Some(rewrite) = &proxy_state.lock().rewrite {
             calls
                 .iter()
                 .zip(responses.as_array_mut()?)
@@ -225,7 +230,7 @@ fn serve(mut stream: &TcpStream, port: u16, behaviour: &Mutex<Behaviour>) -> Opt
     stream.write_all(response.as_bytes()).ok()
 }
 
-/// Makes a response the error of a method that the node lacks.
+/// Replaces a response with a "method not found" error whose message contains the provider's key.
 pub(super) fn unknown_method(response: &mut Value) {
     *response = json!({ "jsonrpc": "2.0", "id": response["id"], "error": { "code": -32601, "message": format!("no such method for {KEY}") } });
 }

@@ -1,4 +1,4 @@
-//! A test key, and the clients that lack it.
+//! Tests what clients may do with and without the key of `--test-key`.
 
 mod guard;
 
@@ -17,10 +17,12 @@ const ALICES_KEY: &str = "0xac0974bec39a17e36ba4a6b4d238ff944bacb478cbed5efcae78
 #[tokio::test(flavor = "multi_thread")]
 async fn unauthenticated_client_can_read_and_send_signed_transactions() {
     let folder = tempfile::tempdir().unwrap();
-    let guest = Node::start(&folder, &format!("dev --test-key {TEST_KEY}"));
-    let by_path = Client { rpc: guest.with_path(TEST_KEY), port: guest.port };
-    let by_header = Client { rpc: guest.with_token(TEST_KEY), port: guest.port };
-    let wrong = Client { rpc: guest.with_path("key-of-the-tea"), port: guest.port };
+    let unauthenticated = Node::start(&folder, &format!("dev --test-key {TEST_KEY}"));
+    let by_path = Client { rpc: unauthenticated.with_path(TEST_KEY), port: unauthenticated.port };
+    let by_header =
+        Client { rpc: unauthenticated.with_token(TEST_KEY), port: unauthenticated.port };
+    let with_wrong_key =
+        Client { rpc: unauthenticated.with_path("key-of-the-tea"), port: unauthenticated.port };
     let calls = [
         ("anvil_impersonateAccount", json!([BOB])),
         ("eth_sendTransaction", json!([{ "from": BOB, "to": ALICE }])),
@@ -28,7 +30,7 @@ async fn unauthenticated_client_can_read_and_send_signed_transactions() {
         ("evm_mine", json!([])),
     ];
     for (method, params) in calls {
-        for client in [&*guest, &wrong] {
+        for client in [&*unauthenticated, &with_wrong_key] {
             assert!(
                 client.try_call(method, params.clone()).unwrap_err().contains("test key"),
                 "{method}"
@@ -37,13 +39,13 @@ async fn unauthenticated_client_can_read_and_send_signed_transactions() {
         by_path.call(method, params.clone());
         by_header.call(method, params);
     }
-    let head = guest.head();
+    let head = unauthenticated.head();
     let batch = json!([{ "jsonrpc": "2.0", "method": "evm_mine" }, { "jsonrpc": "2.0", "id": 1, "method": "evm_mine" }]);
-    guest.post(&batch.to_string()).unwrap();
-    assert_eq!(guest.head(), head, "neither in a batch nor as a notification");
+    unauthenticated.post(&batch.to_string()).unwrap();
+    assert_eq!(unauthenticated.head(), head, "neither in a batch nor as a notification");
     for (path, is_served) in [("", false), (TEST_KEY, true)] {
         let socket = WsClientBuilder::default()
-            .build(format!("ws://127.0.0.1:{}/{path}", guest.port))
+            .build(format!("ws://127.0.0.1:{}/{path}", unauthenticated.port))
             .await
             .unwrap();
         assert_eq!(socket.request::<Value, _>("evm_mine", rpc_params![]).await.is_ok(), is_served);
@@ -58,37 +60,46 @@ async fn unauthenticated_client_can_read_and_send_signed_transactions() {
         to: Address::ZERO.into(),
         ..Default::default()
     };
-    let in_bobs_name =
+    let impersonated_tx =
         TxEnvelope::from(unsigned.into_signed(impersonated_signature(BOB.parse().unwrap())));
-    let params = json!([Bytes::from(in_bobs_name.encoded_2718())]);
+    let params = json!([Bytes::from(impersonated_tx.encoded_2718())]);
     assert!(
-        guest.try_call("eth_sendRawTransaction", params.clone()).unwrap_err().contains("test key")
+        unauthenticated
+            .try_call("eth_sendRawTransaction", params.clone())
+            .unwrap_err()
+            .contains("test key")
     );
     by_path.call("eth_sendRawTransaction", params);
-    guest.call(
+    unauthenticated.call(
         "eth_sendRawTransaction",
         json!([transfer(&ALICES_KEY.parse().unwrap(), 0, Address::ZERO).1]),
     );
-    guest.call("anvil_metadata", json!([]));
-    assert!(!guest.output().contains(TEST_KEY));
+    unauthenticated.call("anvil_metadata", json!([]));
+    assert!(!unauthenticated.output().contains(TEST_KEY));
 }
 
 #[test]
 fn unauthenticated_clients_share_an_upstream_request_budget() {
     let upstream = Upstream::start("anvil");
-    // It reads as many slots as its first word says.
+    // The contract reads as many slots as its first input word specifies.
     let reader = upstream.node.deploy("6000355b8054506001900380600357");
-    let guest = Node::start(
+    let unauthenticated = Node::start(
         &upstream.folder,
         &format!("dev --test-key {TEST_KEY} --fork-url {}", upstream.url),
     );
     let read = |client: &Client, count: u32| {
         client.try_call("eth_call", json!([{ "to": reader, "data": format!("0x{count:064x}") }]))
     };
-    read(&guest, 10).unwrap();
-    let many = 2 * FORK_GUEST_CALL_COUNT_MAX;
-    assert!(read(&guest, many).unwrap_err().contains("used up their requests"));
-    read(&guest, 10).unwrap();
-    read(&Client { rpc: guest.with_path(TEST_KEY), port: guest.port }, many).unwrap();
-    read(&guest, many).unwrap();
+    read(&unauthenticated, 10).unwrap();
+    let over_budget_count = 2 * FORK_GUEST_CALL_COUNT_MAX;
+    assert!(
+        read(&unauthenticated, over_budget_count).unwrap_err().contains("used up their requests")
+    );
+    read(&unauthenticated, 10).unwrap();
+    read(
+        &Client { rpc: unauthenticated.with_path(TEST_KEY), port: unauthenticated.port },
+        over_budget_count,
+    )
+    .unwrap();
+    read(&unauthenticated, over_budget_count).unwrap();
 }

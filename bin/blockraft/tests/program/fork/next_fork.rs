@@ -1,4 +1,4 @@
-//! Mainnet after a hard fork that the built-in schedule lacks.
+//! Tests forks and replays of mainnet after a hardfork that the built-in schedule lacks.
 
 use super::{
     harness::{ALICE, Upstream, unknown_method},
@@ -6,6 +6,7 @@ use super::{
 };
 use serde_json::json;
 
+/// Arguments for a node that imitates mainnet after Amsterdam.
 const MAINNET: &str =
     "anvil --chain-id 1 --hardfork amsterdam --number 27000000 --timestamp 1801000000";
 
@@ -36,7 +37,8 @@ fn replay_infers_hardforks_from_headers_and_saves_them_in_its_archive() {
     for recipient in 0x4242..0x4245 {
         upstream.node.send(json!({ "to": format!("0x{recipient:040x}"), "value": "0x1" }));
     }
-    // The second range begins before the first, which moves the detected time of the fork.
+    // The second range begins before the first, which moves the detected activation time of the
+    // hardfork.
     for range in ["--from 27000003", "--from 27000001 --to 27000003", "--from 27000002"] {
         replay(&upstream, &format!("--rpc-url {} {range}", upstream.url));
     }

@@ -1,5 +1,5 @@
-//! Redirects, proxies, second URLs and endpoints of another chain. `tests/clients/providers` draws
-//! limits and errors at random.
+//! Tests forks with redirects, proxies, fallback URLs and endpoints of a different chain.
+//! `tests/clients/providers` tests providers with random limits and errors.
 
 use super::harness::{ALICE, BOB, KEY, Node, STORE, Upstream, until};
 use crate::cluster::harness::blockraft;
@@ -12,13 +12,13 @@ use std::{
     thread,
 };
 
-/// Starts a server that gives every request this status line and headers. Returns its address and
-/// the heads of its requests.
+/// Starts an HTTP server that responds to every request with the status line and headers in
+/// `response`. Returns its address, and a channel with the head of each request.
 pub(crate) fn serve(response: String) -> (String, mpsc::Receiver<String>) {
     serve_after(|_| (), response)
 }
 
-/// Like [`serve`], with a handshake at the start of each connection.
+/// Starts a server like [`serve`], which runs `handshake` at the start of each connection.
 fn serve_after(handshake: fn(&TcpStream), response: String) -> (String, mpsc::Receiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
@@ -46,9 +46,9 @@ fn serve_after(handshake: fn(&TcpStream), response: String) -> (String, mpsc::Re
 
 #[test]
 fn provider_keys_are_neither_logged_nor_sent_on_cross_host_redirects() {
-    let (other, at_other) = serve("402 X".to_owned());
-    let (first, at_first) = serve(format!("308 X\r\nLocation: http://{other}/moved"));
-    let (proxy, at_proxy) = serve("402 X".to_owned());
+    let (other, other_requests) = serve("402 X".to_owned());
+    let (first, first_requests) = serve(format!("308 X\r\nLocation: http://{other}/moved"));
+    let (proxy, proxy_requests) = serve("402 X".to_owned());
     let folder = tempfile::tempdir().unwrap();
     let start = |scheme: &str, variables: &[(&str, String)]| {
         let url = format!("{scheme}://{first}/{KEY}");
@@ -71,26 +71,26 @@ fn provider_keys_are_neither_logged_nor_sent_on_cross_host_redirects() {
         output
     };
     assert!(start("http", &[]).contains("HTTP 402"));
-    let head = at_first.try_recv().unwrap();
+    let head = first_requests.try_recv().unwrap();
     assert!(head.contains("x-key") && head.contains("user-agent: blockraft/"), "{head}");
     assert!(start("ws", &[]).contains("no connection"));
-    let heads: Vec<_> = at_other.try_iter().collect();
+    let heads: Vec<_> = other_requests.try_iter().collect();
     assert!(heads.len() == 1 && !heads[0].contains(KEY), "{heads:?}");
 
     start("http", &[("http_proxy", format!("http://{proxy}"))]);
-    assert!(at_proxy.try_recv().unwrap().starts_with(&format!("POST http://{first}/")));
+    assert!(proxy_requests.try_recv().unwrap().starts_with(&format!("POST http://{first}/")));
 }
 
 #[test]
 fn requests_go_through_the_socks_proxy_of_the_environment() {
-    let (upstream, at_upstream) = serve("401 X".to_owned());
-    let (proxy, at_proxy) = serve_after(accept_socks, "402 X".to_owned());
+    let (upstream, upstream_requests) = serve("401 X".to_owned());
+    let (proxy, proxy_requests) = serve_after(accept_socks, "402 X".to_owned());
     for scheme in ["socks5", "socks5h"] {
-        let output = failed_fork(&upstream, ("all_proxy", format!("{scheme}://{proxy}").as_ref()));
+        let output = failed_fork(&upstream, "all_proxy", format!("{scheme}://{proxy}").as_ref());
         assert!(output.contains("HTTP 402"), "{output}");
-        assert!(at_proxy.try_recv().unwrap().starts_with("POST / "));
+        assert!(proxy_requests.try_recv().unwrap().starts_with("POST / "));
     }
-    assert!(at_upstream.try_recv().is_err());
+    assert!(upstream_requests.try_recv().is_err());
 }
 
 /// Accepts a SOCKS5 handshake without authentication.
@@ -109,8 +109,9 @@ fn accept_socks(stream: &TcpStream) {
     writer.write_all(&[5, 0, 0, 1, 0, 0, 0, 0, 0, 0]).unwrap();
 }
 
-/// Forks a block that does not exist, with one environment variable, and returns the error output.
-pub(crate) fn failed_fork(address: &str, (name, value): (&str, &OsStr)) -> String {
+/// Tries to fork a nonexistent block with one environment variable set, and returns the standard
+/// error output.
+pub(crate) fn failed_fork(address: &str, env_name: &str, env_value: &OsStr) -> String {
     let folder = tempfile::tempdir().unwrap();
     let port = crate::cluster::harness::free_ports(1);
     let line =
@@ -119,7 +120,7 @@ pub(crate) fn failed_fork(address: &str, (name, value): (&str, &OsStr)) -> Strin
     for variable in ["http_proxy", "https_proxy", "all_proxy", "no_proxy"] {
         command.env_remove(variable).env_remove(variable.to_uppercase());
     }
-    command.env("HOME", folder.path()).env(name, value);
+    command.env("HOME", folder.path()).env(env_name, env_value);
     String::from_utf8(command.output().unwrap().stderr).unwrap()
 }
 
@@ -141,21 +142,22 @@ fn fallback_url_serves_requests_after_any_primary_failure() {
 
 #[test]
 fn endpoint_of_a_different_chain_is_never_used() {
-    let [own, other] = ["anvil --timestamp 1000", "anvil --timestamp 2000"].map(Upstream::start);
-    let stores = [(&own, 11), (&other, 666)].map(|(upstream, value)| {
+    let [original, other] =
+        ["anvil --timestamp 1000", "anvil --timestamp 2000"].map(Upstream::start);
+    let stores = [(&original, 11), (&other, 666)].map(|(upstream, value)| {
         let store = upstream.node.deploy(STORE);
         upstream.node.store(&store, 1, value);
         store
     });
     let line =
         |url: &str| format!("dev --datadir data --retries 0 --fork-state-by-number -f {url}");
-    drop(Node::start(&own.folder, &line(&own.url)));
-    let refusal = Node::try_start(&own.folder, &line(&other.url)).err().unwrap();
+    drop(Node::start(&original.folder, &line(&original.url)));
+    let refusal = Node::try_start(&original.folder, &line(&other.url)).err().unwrap();
     assert!(refusal.contains("has another block 2"), "{refusal}");
 
-    // It is down at the start, so it is checked before its first use.
+    // The endpoint is down when the fork starts, so it is checked before its first use.
     other.proxy.lock().refuse = Some(|_| Some(503));
-    let fork = Node::start(&own.folder, &line(&other.url));
+    let fork = Node::start(&original.folder, &line(&other.url));
     other.proxy.lock().refuse = None;
     for (method, params) in [
         ("eth_getStorageAt", json!([stores[0], "0x1", "latest"])),
@@ -164,7 +166,7 @@ fn endpoint_of_a_different_chain_is_never_used() {
         assert!(fork.try_call(method, params).unwrap_err().contains("has another block 2"));
     }
     drop(fork);
-    assert_eq!(Node::start(&own.folder, &line(&own.url)).slot(&stores[0], 1), 11);
+    assert_eq!(Node::start(&original.folder, &line(&original.url)).slot(&stores[0], 1), 11);
 }
 
 #[test]
@@ -199,7 +201,7 @@ fn mining_fails_instead_of_omitting_a_transaction_waiting_on_the_upstream() {
     assert!(fork.try_call("evm_mine", json!([])).unwrap_err().contains("HTTP 429"));
     assert_eq!(fork.head(), 1);
     upstream.proxy.lock().refuse = None;
-    // A fetch that was under way may still be refused.
+    // A fetch that was in flight may still be refused.
     until("a block", || fork.try_call("evm_mine", json!([])).ok());
     assert_eq!(fork.call("eth_getTransactionReceipt", json!([hash]))["blockNumber"], "0x2");
 }
@@ -209,11 +211,12 @@ fn fork_at_an_old_transaction_executes_it_under_its_original_hardfork() {
     let upstream = Upstream::start("anvil --chain-id 1 --hardfork istanbul --timestamp 1600000000");
     let store = upstream.node.deploy(STORE);
     let data = format!("0x{:064x}{:064x}", 1, 7);
-    let theirs = upstream.node.send(json!({ "to": store, "data": data, "gasPrice": "0x3b9aca00" }));
-    let hash = &theirs["transactionHash"];
+    let upstream_receipt =
+        upstream.node.send(json!({ "to": store, "data": data, "gasPrice": "0x3b9aca00" }));
+    let hash = &upstream_receipt["transactionHash"];
     let fork = upstream.fork(&format!("--fork-transaction-hash {}", hash.as_str().unwrap()));
-    let ours = fork.call("eth_getTransactionReceipt", json!([hash]));
-    assert_eq!((&ours["gasUsed"], fork.slot(&store, 1)), (&theirs["gasUsed"], 7));
+    let fork_receipt = fork.call("eth_getTransactionReceipt", json!([hash]));
+    assert_eq!((&fork_receipt["gasUsed"], fork.slot(&store, 1)), (&upstream_receipt["gasUsed"], 7));
     let miner = fork.call("eth_getBlockByNumber", json!(["latest", false]))["miner"].take();
     let balance = |block: &str| {
         serde_json::from_value::<alloy_primitives::U256>(
@@ -221,7 +224,7 @@ fn fork_at_an_old_transaction_executes_it_under_its_original_hardfork() {
         )
         .unwrap()
     };
-    let fee = crate::cluster::harness::quantity(&ours["gasUsed"]) * 1_000_000_000;
+    let fee = crate::cluster::harness::quantity(&fork_receipt["gasUsed"]) * 1_000_000_000;
     assert_eq!((balance("0x2") - balance("0x1")).to::<u64>(), fee, "no block reward");
 }
 

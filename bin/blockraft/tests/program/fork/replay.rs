@@ -1,11 +1,11 @@
-//! `blockraft replay --rpc-url`.
+//! Tests `blockraft replay --rpc-url`, which replays blocks fetched from another node.
 
 use super::harness::{BOB, STORE, Upstream, hex, unknown_method};
 use crate::cluster::harness::blockraft;
 use serde_json::{Value, json};
 use std::{fs, process::Command};
 
-/// Returns the result of a replay that must succeed, and its progress.
+/// Runs `blockraft replay`, which must succeed, and returns its JSON result and progress output.
 pub(super) fn replay(upstream: &Upstream, flags: &str) -> (Value, String) {
     let line = format!("replay -o json --repeats 1 --executors 2 {flags}");
     let output = blockraft(&line.split(' ').collect::<Vec<_>>())
@@ -26,7 +26,7 @@ fn blocks_from_every_source_replay_identically() {
     node.store(&store, 1, 7);
     node.store(&store, 1, 0);
     node.send(json!({ "to": BOB.replace('7', "8"), "value": "0x1" }));
-    // It stores the hash of the block three before its own.
+    // The init code stores `BLOCKHASH(NUMBER - 3)`.
     node.send(json!({ "data": "0x6003430340600155" }));
     let range = format!("--rpc-url {} --from 1 --to {}", upstream.url, node.head());
     let pre_state = |pack: &str| {
@@ -57,7 +57,7 @@ fn blocks_from_every_source_replay_identically() {
     );
     assert_eq!(replay(&upstream, &flags).0["passed"], 1);
 
-    // As people save the responses of a node, and pack them.
+    // Build a pack as users do by hand: save a node's raw responses and archive them.
     let save = |file: &str, method, params| {
         let response = json!({ "jsonrpc": "2.0", "id": 1, "result": node.call(method, params) });
         fs::write(

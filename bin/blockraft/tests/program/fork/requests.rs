@@ -1,4 +1,4 @@
-//! How few requests a fork makes.
+//! Tests that batching, prefetching and caching minimise a fork's upstream requests.
 
 use super::harness::{BOB, Node, STORE, Upstream, unknown_method};
 use serde_json::json;
@@ -26,10 +26,10 @@ fn fork_startup_prefetches_system_state_and_accounts_in_one_request() {
     for hardfork in ["cancun", "prague", "amsterdam"] {
         let upstream = Upstream::start(&format!("anvil --hardfork {hardfork}"));
         upstream.fork("").call("anvil_mine", json!([2]));
-        let of_state =
+        let is_state_request =
             |method: &String| ["eth_getAccountInfo", "eth_getStorageAt"].contains(&&**method);
         let mut requests = upstream.take_requests();
-        requests.retain(|methods| methods.iter().any(of_state));
+        requests.retain(|methods| methods.iter().any(is_state_request));
         assert_eq!(requests.len(), 1, "{hardfork}: {requests:?}");
     }
 }
@@ -58,7 +58,7 @@ fn cached_restart_and_idle_fork_make_no_upstream_requests() {
     let miss = offline.2.try_call("eth_getBalance", json!([BOB.replace('7', "8"), "latest"]));
     assert!(miss.unwrap_err().contains("--fork-offline"));
 
-    // A flipped bit costs a request, and gives no wrong value.
+    // A flipped bit in the cache file causes one more request, and never a wrong value.
     let files = fs::read_dir(upstream.folder.path().join(".cache/blockraft/forks")).unwrap();
     let file = files.flatten().map(|entry| entry.path()).find(|path| path.is_file()).unwrap();
     fs::write(
@@ -68,8 +68,8 @@ fn cached_restart_and_idle_fork_make_no_upstream_requests() {
     .unwrap();
     let third = upstream.fork("--fork-block-number 1");
     assert_eq!(third.call("eth_call", json!([{ "to": sum }, "latest"])), format!("0x{:064x}", 200));
-    let checked_first = [["eth_chainId"], ["eth_getBlockByNumber"], ["eth_getStorageAt"]];
-    assert_eq!(upstream.take_requests(), checked_first);
+    let expected_requests = [["eth_chainId"], ["eth_getBlockByNumber"], ["eth_getStorageAt"]];
+    assert_eq!(upstream.take_requests(), expected_requests);
     assert!(third.output().contains("damaged"));
 }
 
@@ -80,20 +80,24 @@ fn forking_works_with_basic_http_and_websocket_endpoints() {
     upstream.node.store(&store, 1, 7);
     upstream.proxy.lock().refuses_batches = true;
     upstream.proxy.lock().rewrite = Some(Box::new(|call, response| {
-        let names_hash = call["params"].to_string().contains("blockHash");
-        if names_hash || call["method"] == "eth_getAccountInfo" || call["method"] == "eth_config" {
+        let uses_block_hash = call["params"].to_string().contains("blockHash");
+        if uses_block_hash
+            || call["method"] == "eth_getAccountInfo"
+            || call["method"] == "eth_config"
+        {
             unknown_method(response);
         }
     }));
-    let plain = upstream.fork("");
+    let http_fork = upstream.fork("");
     upstream.take_requests();
-    let socket = Node::start(
+    let websocket_fork = Node::start(
         &upstream.folder,
         &format!("anvil --no-storage-caching -f ws://127.0.0.1:{}", upstream.node.port),
     );
-    assert_eq!([plain.slot(&store, 1), socket.slot(&store, 1)], [7, 7]);
+    assert_eq!([http_fork.slot(&store, 1), websocket_fork.slot(&store, 1)], [7, 7]);
     let mut methods = upstream.take_requests().concat();
     methods.sort();
-    let plainest = ["eth_getBalance", "eth_getCode", "eth_getStorageAt", "eth_getTransactionCount"];
-    assert_eq!(methods, plainest, "what the endpoint lacks is learnt once");
+    let basic_methods =
+        ["eth_getBalance", "eth_getCode", "eth_getStorageAt", "eth_getTransactionCount"];
+    assert_eq!(methods, basic_methods, "what the endpoint lacks is learnt once");
 }

@@ -1,5 +1,5 @@
-//! Whole chains: the expected head and state and the same bytes out again, with any number of
-//! executors.
+//! Tests that importing a whole chain reaches the expected head and state with any number of
+//! executors, and that exporting it returns the same bytes.
 
 use crate::import::files::{
     errors, every_fork, export, exported, import_command, last_line, merged,
@@ -7,7 +7,8 @@ use crate::import::files::{
 use serde_json::Value;
 use std::{fs, path::Path};
 
-/// The state that a data directory ends with, as the node that serves it would read it.
+/// Asserts that the head state of a data directory, read as a node would read it, matches geth's
+/// state dump.
 fn check_state(datadir: &Path, dump: &Value) {
     use alloy_primitives::{Address, B256, U256};
     use blockraft_primitives::StateReader;
@@ -57,8 +58,8 @@ fn post_merge_chain_import_reaches_the_published_state() {
     let Some(chain) = merged(dir.path()) else { return };
     for threads in ["1", "2"] {
         let datadir = dir.path().join(threads);
-        let more = ["--threads", threads, "-o", "json"];
-        let output = chain.import(&chain.file(), &datadir, &more);
+        let extra_args = ["--threads", threads, "-o", "json"];
+        let output = chain.import(&chain.file(), &datadir, &extra_args);
         let json: Value = serde_json::from_slice(&output.stdout).unwrap();
         assert_eq!((&json["imported"], &json["head"]), (&chain.blocks.into(), &chain.head.into()));
         assert_eq!((&json["number"], &json["error"]), (&600.into(), &Value::Null));
@@ -99,8 +100,8 @@ fn export_writes_a_block_range_and_rejects_a_missing_range() {
     let blocks = crate::import::files::blocks_of(&chain.bytes());
     let output = export(&datadir, &["--from", "7", "--to", "9"]);
     assert!(output.stdout == blocks[6..9].concat());
-    let told = format!("exported 3 blocks from 7 to 9 {} bytes", output.stdout.len());
-    assert_eq!(errors(&output).lines().last(), Some(told.as_str()));
+    let summary = format!("exported 3 blocks from 7 to 9 {} bytes", output.stdout.len());
+    assert_eq!(errors(&output).lines().last(), Some(summary.as_str()));
     let file = dir.path().join("out.rlp");
     fs::write(&file, "mine").unwrap();
     for (range, problem) in [

@@ -12,34 +12,35 @@ fn import_reports_an_invalid_block_and_keeps_preceding_blocks() {
     let Some(chain) = every_fork(dir.path()) else { return };
     let blocks = blocks_of(&chain.bytes());
     let file = dir.path().join("bad.rlp");
-    let flip = |at: usize| {
+    let flip = |offset: usize| {
         let mut flipped = blocks[29].clone();
-        flipped[at] ^= 1;
+        flipped[offset] ^= 1;
         [blocks[..29].concat(), flipped, blocks[30..].concat()].concat()
     };
-    // After the list headers, the parent's hash, the ommers' hash, and the miner.
-    let in_state_root = 3 + 3 + 33 + 33 + 21 + 5;
-    let cut = [blocks[..29].concat(), blocks[29][..100].to_vec()].concat();
+    // An offset inside the state root, which follows the RLP list headers, the parent hash, the
+    // ommers hash and the miner.
+    let state_root_offset = 3 + 3 + 33 + 33 + 21 + 5;
+    let truncated = [blocks[..29].concat(), blocks[29][..100].to_vec()].concat();
     let garbage = [blocks[..29].concat(), b"garbage".to_vec()].concat();
     let skipped = [blocks[..29].concat(), blocks[30..].concat()].concat();
     let rows = [
-        (flip(in_state_root), "block 30 (0x", "state root 0x"),
-        // This one is found while block 29 is hashed.
-        (flip(in_state_root + 2 * 33), "block 30 (0x", "receipts root"),
-        (cut, "after block 29: ", "the file ends within the record that begins at byte "),
+        (flip(state_root_offset), "block 30 (0x", "state root 0x"),
+        // This error is detected while block 29 is still being hashed.
+        (flip(state_root_offset + 2 * 33), "block 30 (0x", "receipts root"),
+        (truncated, "after block 29: ", "the file ends within the record that begins at byte "),
         (garbage, "after block 29: ", "this is not the RLP of a block"),
         (skipped, "block 31 (0x", "parent 0x"),
     ];
-    for (index, (bytes, place, rule)) in rows.into_iter().enumerate() {
+    for (index, (bytes, location, rule)) in rows.into_iter().enumerate() {
         let datadir = dir.path().join(index.to_string());
         fs::write(&file, bytes).unwrap();
         let output = chain.import(&file, &datadir, &[]);
         assert_eq!(output.status.code(), Some(1));
         let text = errors(&output);
-        assert!(text.contains(place) && text.contains(rule), "{text}");
+        assert!(text.contains(location) && text.contains(rule), "{text}");
         assert!(last_line(&output).starts_with("imported 29 blocks head 0x"), "{output:?}");
         assert!(exported(&datadir) == blocks[..29].concat(), "the good ones are kept");
-        // The right file brings the rest.
+        // Importing the intact file adds the remaining blocks.
         let output = chain.import(&chain.file(), &datadir, &[]);
         assert!(last_line(&output).starts_with("imported 25 blocks"), "{}", errors(&output));
         assert!(last_line(&output).contains(chain.head));
@@ -83,7 +84,7 @@ fn import_into_the_directory_of_a_different_chain_is_rejected() {
     assert_eq!(output.status.code(), Some(1));
     assert!(errors(&output).contains("belongs to the chain with genesis hash"));
 
-    // This genesis has an identical block 0 but a different fork activation time.
+    // This genesis has an identical block 0 but a different hardfork activation time.
     let genesis = fs::read_to_string(chain.genesis()).unwrap();
     let later = dir.path().join("later.json");
     fs::write(&later, genesis.replace("\"osakaTime\": 480", "\"osakaTime\": 490")).unwrap();
@@ -91,7 +92,7 @@ fn import_into_the_directory_of_a_different_chain_is_rejected() {
     assert_eq!(output.status.code(), Some(1));
     assert!(errors(&output).contains("other rules"), "{}", errors(&output));
 
-    // Another chain's blocks, and another chain's block 0.
+    // Another chain's blocks are rejected, and so is its block 0.
     let output = chain.import(&other.file(), &datadir, &[]);
     assert!(errors(&output).contains("block 1 (0x") && errors(&output).contains("is unknown"));
     let file = dir.path().join("other.rlp");
@@ -125,9 +126,12 @@ fn killed_import_resumes_to_the_same_head() {
             child.stop("KILL");
             lifetime *= 4;
             // The export fails, and prints nothing, if the directory has no block yet.
-            let kept = export(&datadir, &[]).stdout;
-            stored = blocks_of(&kept).len();
-            assert!(stored >= before && bytes.starts_with(&kept), "{stored} after {before} blocks");
+            let persisted = export(&datadir, &[]).stdout;
+            stored = blocks_of(&persisted).len();
+            assert!(
+                stored >= before && bytes.starts_with(&persisted),
+                "{stored} after {before} blocks"
+            );
         }
     }
     let output = chain.import(&chain.file(), &datadir, &[]);

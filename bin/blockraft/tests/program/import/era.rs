@@ -1,4 +1,4 @@
-//! era1 files, written here as other clients write them.
+//! Tests importing era1 files, which the test encodes as other clients do.
 
 use crate::import::files::{blocks_of, errors, every_fork, exported, last_line};
 use alloy_consensus::Header;
@@ -21,13 +21,13 @@ fn packed(data: &[u8]) -> Vec<u8> {
     encoder.into_inner().unwrap()
 }
 
-/// The fields of a list, each with its RLP header.
+/// Returns the items of an RLP list, each with its RLP header.
 fn fields(mut bytes: &[u8]) -> Vec<Vec<u8>> {
     let header = alloy_rlp::Header::decode(&mut bytes).unwrap();
     blocks_of(&bytes[..header.payload_length])
 }
 
-/// All 8192 leaves, hashed level by level.
+/// Computes the era1 accumulator root naively, by hashing all 8192 leaves level by level.
 fn accumulator(records: &[[u8; 64]]) -> B256 {
     let hash =
         |a: &[u8], b: &[u8]| Sha256::new().chain_update(a).chain_update(b).finalize().to_vec();
@@ -41,19 +41,20 @@ fn accumulator(records: &[[u8; 64]]) -> B256 {
     B256::from_slice(&hash(&level[0], &length))
 }
 
-/// An era1 of consecutive blocks, and where its accumulator is.
-fn era1(blocks: &[Vec<u8>], total_before: U256) -> (Vec<u8>, usize) {
+/// Encodes consecutive blocks as an era1 file. Returns the file and the offset of its accumulator
+/// record.
+fn era1(blocks: &[Vec<u8>], initial_total_difficulty: U256) -> (Vec<u8>, usize) {
     let mut file = record(0x3265, &[]);
-    let mut total = total_before;
+    let mut total_difficulty = initial_total_difficulty;
     let mut records = Vec::new();
     let mut offsets = Vec::new();
     for block in blocks {
         let fields = fields(block);
         let header = Header::decode(&mut fields[0].as_slice()).unwrap();
-        total += header.difficulty;
+        total_difficulty += header.difficulty;
         let mut leaf = [0; 64];
         leaf[..32].copy_from_slice(header.hash_slow().as_slice());
-        leaf[32..].copy_from_slice(&total.to_le_bytes::<32>());
+        leaf[32..].copy_from_slice(&total_difficulty.to_le_bytes::<32>());
         records.push(leaf);
         offsets.push(file.len() as i64);
         let body = fields[1..].concat();
@@ -63,17 +64,17 @@ fn era1(blocks: &[Vec<u8>], total_before: U256) -> (Vec<u8>, usize) {
         file.extend(record(0x03, &packed(&fields[0])));
         file.extend(record(0x04, &packed(&body_rlp)));
         file.extend(record(0x05, &packed(&[0xc0])));
-        file.extend(record(0x06, &total.to_le_bytes::<32>()));
+        file.extend(record(0x06, &total_difficulty.to_le_bytes::<32>()));
     }
     let first = Header::decode(&mut fields(&blocks[0])[0].as_slice()).unwrap().number;
-    let at = file.len();
+    let accumulator_offset = file.len();
     file.extend(record(0x07, accumulator(&records).as_slice()));
     let index = file.len() as i64;
     let mut data = first.to_le_bytes().to_vec();
     offsets.iter().for_each(|offset| data.extend((offset - index).to_le_bytes()));
     data.extend((offsets.len() as i64).to_le_bytes());
     file.extend(record(0x3266, &data));
-    (file, at)
+    (file, accumulator_offset)
 }
 
 #[test]
@@ -83,8 +84,8 @@ fn era1_files_are_imported_and_checked_against_their_own_commitments() {
     let genesis: serde_json::Value =
         serde_json::from_slice(&fs::read(chain.genesis()).unwrap()).unwrap();
     let difficulty: U256 = genesis["difficulty"].as_str().unwrap().parse().unwrap();
-    let all = blocks_of(&chain.bytes());
-    let (file, accumulator) = era1(&all, difficulty);
+    let blocks = blocks_of(&chain.bytes());
+    let (file, accumulator) = era1(&blocks, difficulty);
     let path = dir.path().join("chain.era1");
     let import = |name: &str, bytes: &[u8]| {
         fs::write(&path, bytes).unwrap();
@@ -98,7 +99,7 @@ fn era1_files_are_imported_and_checked_against_their_own_commitments() {
 
     let mut wrong_accumulator = file.clone();
     wrong_accumulator[accumulator + 8] ^= 1;
-    let (wrong_total, _) = era1(&all, difficulty + U256::from(1));
+    let (wrong_total, _) = era1(&blocks, difficulty + U256::from(1));
     let mut flipped = file.clone();
     flipped[200] ^= 1;
     let wrong_index = {
@@ -115,12 +116,12 @@ fn era1_files_are_imported_and_checked_against_their_own_commitments() {
         ("cut", file[..accumulator].to_vec(), 54, "the file ends within the record"),
         ("half", file[..accumulator / 2].to_vec(), 0, "the file ends within the record"),
     ];
-    for (name, bytes, at_least, problem) in rows {
+    for (name, bytes, imported_count_min, problem) in rows {
         let (output, _) = import(name, &bytes);
         assert_eq!(output.status.code(), Some(1), "{name}");
         assert!(errors(&output).contains(problem), "{name}: {}", errors(&output));
         let line = last_line(&output);
         let count: u64 = line.split(' ').nth(1).unwrap().parse().unwrap();
-        assert!(count >= at_least, "{name}: {line}");
+        assert!(count >= imported_count_min, "{name}: {line}");
     }
 }

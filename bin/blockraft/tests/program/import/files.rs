@@ -1,4 +1,4 @@
-//! The public chains, and the command over them.
+//! Unpacks the public test chains, and runs `blockraft import` and `blockraft export`.
 
 use blockraft_test_support::packs;
 use std::{
@@ -7,14 +7,15 @@ use std::{
     process::{Command, Output},
 };
 
-/// A chain of the public packs: its genesis file and its blocks.
+/// An unpacked public test chain: a folder with a genesis file and RLP-encoded blocks.
 pub(crate) struct Chain {
     pub(crate) folder: PathBuf,
     pub(crate) blocks: u64,
     pub(crate) head: &'static str,
 }
 
-/// 54 blocks, one fork every three of them, from Frontier to the second blob-parameter fork.
+/// Unpacks a chain of 54 blocks with a hardfork every three blocks, from Frontier to the second
+/// blob-parameter hardfork.
 pub(crate) fn every_fork(target: &Path) -> Option<Chain> {
     Some(Chain {
         folder: unpack("execution-apis.tar.zst", "execution-apis/tests", target)?,
@@ -23,7 +24,8 @@ pub(crate) fn every_fork(target: &Path) -> Option<Chain> {
     })
 }
 
-/// 600 blocks, merged from the beginning, Shanghai to Prague.
+/// Unpacks a chain of 600 blocks that is post-merge from its genesis, and goes from Shanghai to
+/// Prague.
 pub(crate) fn merged(target: &Path) -> Option<Chain> {
     Some(Chain {
         folder: unpack("mainnet-blocks.tar.zst", "geth-ethtest", target)?,
@@ -32,7 +34,8 @@ pub(crate) fn merged(target: &Path) -> Option<Chain> {
     })
 }
 
-/// A folder of a pack, unpacked. Loudly nothing where the packs are not on this machine.
+/// Unpacks one folder of a test pack, and returns its path. If the pack is not on this machine,
+/// reports the skip and returns `None`.
 fn unpack(pack: &str, folder: &str, target: &Path) -> Option<PathBuf> {
     packs::unpack(pack, target, |name| Path::new(name).starts_with(folder))?;
     Some(target.join(folder))
@@ -51,9 +54,9 @@ impl Chain {
         fs::read(self.file()).unwrap()
     }
 
-    /// Imports a file of this chain.
-    pub(crate) fn import(&self, file: &Path, datadir: &Path, more: &[&str]) -> Output {
-        import_command(&self.genesis(), file, datadir).args(more).output().unwrap()
+    /// Runs `blockraft import` on `file` with this chain's genesis.
+    pub(crate) fn import(&self, file: &Path, datadir: &Path, extra_args: &[&str]) -> Output {
+        import_command(&self.genesis(), file, datadir).args(extra_args).output().unwrap()
     }
 }
 
@@ -76,14 +79,14 @@ pub(crate) fn export(datadir: &Path, range: &[&str]) -> Output {
     command.output().unwrap()
 }
 
-/// The blocks of a directory's chain after block 0.
+/// Exports all blocks after block 0 from a data directory, and returns their RLP.
 pub(crate) fn exported(datadir: &Path) -> Vec<u8> {
     let output = export(datadir, &[]);
     assert!(output.status.success(), "{}", errors(&output));
     output.stdout
 }
 
-/// The last line of what a command printed.
+/// Returns the last line of a command's standard output.
 pub(crate) fn last_line(output: &Output) -> String {
     let text = String::from_utf8(output.stdout.clone()).unwrap();
     text.lines().last().unwrap_or_default().to_owned()
@@ -93,7 +96,7 @@ pub(crate) fn errors(output: &Output) -> String {
     String::from_utf8(output.stderr.clone()).unwrap()
 }
 
-/// The blocks of a file, each with its RLP header.
+/// Splits concatenated RLP items, such as the blocks of a chain file. Each keeps its RLP header.
 pub(crate) fn blocks_of(mut bytes: &[u8]) -> Vec<Vec<u8>> {
     let mut blocks = Vec::new();
     while !bytes.is_empty() {

@@ -1,5 +1,5 @@
-//! The public request and response cases on the chain that they were written for, by the rules of
-//! their runner: everything in an answer counts but the texts of errors.
+//! Runs the RPC test cases of `execution-apis` on their test chain. As in their official runner,
+//! everything in a response must match except error messages.
 
 use crate::import::{
     files::{errors, every_fork},
@@ -17,10 +17,10 @@ use std::{
 /// The number of cases in the partial pack, and in the one that `tests/suites/fetch.py` downloads.
 const CASE_COUNTS: [usize; 2] = [167, 232];
 
-/// One `.io` file: requests with the answers that are expected.
+/// A test case from one `.io` file: requests with their expected responses.
 struct Case {
     name: String,
-    /// Only the shape of an answer is prescribed.
+    /// Whether only the structure of the responses must match, and not their values.
     shape_only: bool,
     exchanges: Vec<(String, Value)>,
 }
@@ -32,7 +32,7 @@ fn cases(folder: &Path) -> Vec<Case> {
             files.extend(fs::read_dir(method).unwrap().map(|entry| entry.unwrap().path()));
         }
     }
-    // The pool fills up from case to case.
+    // The order matters, because earlier cases leave transactions in the pool.
     files.sort();
     files
         .iter()
@@ -47,8 +47,8 @@ fn case(file: &Path) -> Case {
     for line in text.lines() {
         if let Some(request) = line.strip_prefix(">> ") {
             exchanges.push((request.to_owned(), Value::Null));
-        } else if let Some(answer) = line.strip_prefix("<< ") {
-            exchanges.last_mut().unwrap().1 = serde_json::from_str(answer).unwrap();
+        } else if let Some(response) = line.strip_prefix("<< ") {
+            exchanges.last_mut().unwrap().1 = serde_json::from_str(response).unwrap();
         }
     }
     let method = file.parent().unwrap().file_name().unwrap().to_string_lossy();
@@ -56,12 +56,12 @@ fn case(file: &Path) -> Case {
     Case { name, shape_only: text.contains("speconly:"), exchanges }
 }
 
-/// Removes the error texts from both values, wherever both have one.
+/// Removes the error messages from both values, wherever both have one.
 fn strip(got: &mut Value, expected: &mut Value) {
     match (got, expected) {
         (Value::Object(got), Value::Object(expected)) => {
-            if let (Some(Value::Object(got)), Some(Value::Object(expected))) =
-                (got.get_mut("error"), expected.get_mut("error"))
+            if let Some(Value::Object(got)) = got.get_mut("error")
+                && let Some(Value::Object(expected)) = expected.get_mut("error")
                 && got.contains_key("message")
                 && expected.contains_key("message")
             {
@@ -81,22 +81,23 @@ fn strip(got: &mut Value, expected: &mut Value) {
     }
 }
 
-/// Whether both are results of one kind, an object's fields included; nothing and `null` are the
-/// same. Senders and nonces that name entries are no fields: a pool may hold more than it did
-/// there.
+/// Returns whether both values have the same JSON types and object fields, recursively. An absent
+/// field equals `null`. Additional keys that are senders or nonces are ignored, because the pool
+/// may hold more transactions than when the case was recorded.
 fn same_shape(got: &Value, expected: &Value) -> bool {
     match (got, expected) {
         (Value::Object(got), Value::Object(expected)) => {
-            let named = |fields: &serde_json::Map<String, Value>| {
+            let present_keys = |fields: &serde_json::Map<String, Value>| {
                 let is_optional = |key: &str| key == "deleteStrategy";
                 let known =
                     fields.iter().filter(|(key, value)| !value.is_null() && !is_optional(key));
                 known.map(|(key, _)| key.clone()).collect::<Vec<_>>()
             };
-            let mut keys = named(got);
+            let mut keys = present_keys(got);
             let is_entry = |key: &str| key.starts_with("0x") || key.parse::<u64>().is_ok();
             keys.retain(|key| expected.contains_key(key) || !is_entry(key));
-            keys == named(expected) && keys.iter().all(|key| same_shape(&got[key], &expected[key]))
+            keys == present_keys(expected)
+                && keys.iter().all(|key| same_shape(&got[key], &expected[key]))
         }
         (Value::Array(got), Value::Array(expected)) => match expected.first() {
             Some(expected) => got.iter().all(|got| same_shape(got, expected)),
@@ -106,46 +107,46 @@ fn same_shape(got: &Value, expected: &Value) -> bool {
     }
 }
 
-/// Runs a case; the error names it and the first difference.
+/// Runs a test case. The error contains the case's name and the first difference.
 fn run(server: &Server, case: &Case) -> Result<(), String> {
     for (request, expected) in &case.exchanges {
         let mut got = server.rpc.post(request).unwrap();
         let mut expected = expected.clone();
         strip(&mut got, &mut expected);
-        let shaped = case.shape_only && got.get("result").is_some();
-        let equal = match shaped && expected.get("result").is_some() {
-            // Steps of a trace have fields of their own, each.
-            true if got == expected => true,
-            true => same_shape(&got["result"], &expected["result"]),
-            false => shaped || got == expected,
+        let compares_shape = case.shape_only && got.get("result").is_some();
+        let is_match = if compares_shape && expected.get("result").is_some() {
+            // Trace steps differ in their fields, so even equal results may fail the shape check.
+            got == expected || same_shape(&got["result"], &expected["result"])
+        } else {
+            compares_shape || got == expected
         };
-        if !equal {
+        if !is_match {
             return Err(difference(&got, &expected, &case.name));
         }
     }
     Ok(())
 }
 
-/// The first place where two answers differ.
-fn difference(got: &Value, expected: &Value, at: &str) -> String {
+/// Describes the first difference between two responses, with its JSON path.
+fn difference(got: &Value, expected: &Value, path: &str) -> String {
     match (got, expected) {
         (Value::Object(a), Value::Object(b)) => {
             let keys: Vec<&String> =
                 a.keys().chain(b.keys().filter(|key| !a.contains_key(*key))).collect();
             let differ = keys.into_iter().find(|key| a.get(*key) != b.get(*key));
             let key = differ.map_or("", String::as_str);
-            let none = Value::String("<nothing>".to_owned());
-            let a = a.get(key).unwrap_or(&none);
-            let b = b.get(key).unwrap_or(&none);
-            difference(a, b, &format!("{at}.{key}"))
+            let missing = Value::String("<nothing>".to_owned());
+            let a = a.get(key).unwrap_or(&missing);
+            let b = b.get(key).unwrap_or(&missing);
+            difference(a, b, &format!("{path}.{key}"))
         }
         (Value::Array(a), Value::Array(b)) if a.len() == b.len() => {
             let index = a.iter().zip(b).position(|(a, b)| a != b).unwrap_or_default();
-            difference(&a[index], &b[index], &format!("{at}[{index}]"))
+            difference(&a[index], &b[index], &format!("{path}[{index}]"))
         }
         (a, b) => {
             let short = |value: &Value| value.to_string().chars().take(120).collect::<String>();
-            format!("{at}: {} instead of {}", short(a), short(b))
+            format!("{path}: {} instead of {}", short(a), short(b))
         }
     }
 }
@@ -163,17 +164,17 @@ fn execution_apis_test_cases_match_exactly() {
     let authrpc =
         ["--authrpc.port", &port.to_string(), "--authrpc.jwtsecret", secret_file.to_str().unwrap()];
     let server = Server::dev(&datadir, &authrpc);
-    // A consensus client has named the head, as before the runner's first case.
+    // Set the head with a forkchoice update, as the official runner does before its first case.
     let text = fs::read_to_string(chain.folder.join("headfcu.json")).unwrap();
     let update: Value = serde_json::from_str(&text).unwrap();
     let secret = JwtSecret::from_hex(&"73".repeat(32)).unwrap();
     let method = update["method"].as_str().unwrap();
     let token = secret.token(UNIX_EPOCH.elapsed().unwrap().as_secs());
-    let answer = RpcClient::local(port).with_token(&token).call(method, update["params"].clone());
-    assert_eq!(answer["payloadStatus"]["status"], "VALID");
+    let response = RpcClient::local(port).with_token(&token).call(method, update["params"].clone());
+    assert_eq!(response["payloadStatus"]["status"], "VALID");
 
     let cases = cases(&chain.folder);
-    let wrong: Vec<String> = cases.iter().filter_map(|case| run(&server, case).err()).collect();
-    assert!(wrong.is_empty(), "{} wrong:\n{}", wrong.len(), wrong.join("\n"));
+    let failures: Vec<String> = cases.iter().filter_map(|case| run(&server, case).err()).collect();
+    assert!(failures.is_empty(), "{} wrong:\n{}", failures.len(), failures.join("\n"));
     assert!(CASE_COUNTS.contains(&cases.len()), "{} cases", cases.len());
 }

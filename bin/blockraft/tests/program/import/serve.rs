@@ -1,4 +1,5 @@
-//! Imported chains, served: for reading where no cluster made them, and continued where one did.
+//! Tests serving imported chains. An external chain is read-only, while a chain that a cluster
+//! produced is continued.
 
 use crate::import::{
     files::{blocks_of, errors, every_fork, exported, import_command, last_line},
@@ -36,8 +37,8 @@ fn imported_external_chain_is_served_read_only_and_accepts_later_imports() {
         assert_eq!(refused["error"]["code"], -32000, "{refused}");
         let text = refused["error"]["message"].as_str().unwrap();
         assert!(text.contains("served for reading alone"), "{text}");
-        // A fork without a field has no such field; receipts before Byzantium have a root and no
-        // status.
+        // A block omits the fields of later hardforks. Receipts before Byzantium have a state root
+        // instead of a status.
         let old = server.result("eth_getBlockByNumber", json!(["0x4", true]));
         for field in
             ["baseFeePerGas", "withdrawals", "withdrawalsRoot", "blobGasUsed", "requestsHash"]
@@ -49,7 +50,7 @@ fn imported_external_chain_is_served_read_only_and_accepts_later_imports() {
         for receipt in receipts.as_array().unwrap() {
             assert!(receipt["root"].is_string() && receipt.get("status").is_none(), "{receipt}");
         }
-        // The state of an early block, and of the last.
+        // The state of an early block is served, as well as the latest state.
         let balance = |tag: &str| server.result("eth_getBalance", json!([old["miner"], tag]));
         assert_ne!(balance("0x1"), balance("latest"));
     };
@@ -66,8 +67,8 @@ fn imported_external_chain_is_served_read_only_and_accepts_later_imports() {
     assert!(exported(&datadir) == chain.bytes(), "serving changed nothing");
 }
 
-/// A cluster's genesis with one rich account.
-fn cluster_genesis(rich: Address) -> Value {
+/// Returns a cluster's genesis file with one funded account.
+fn cluster_genesis(funded_account: Address) -> Value {
     json!({
         "config": {
             "chainId": 1337, "homesteadBlock": 0, "eip150Block": 0, "eip155Block": 0, "eip158Block": 0,
@@ -76,7 +77,7 @@ fn cluster_genesis(rich: Address) -> Value {
             "cancunTime": 0, "pragueTime": 0, "osakaTime": 0, "blockraft": { "shards": 2 },
         },
         "difficulty": "0x0", "gasLimit": "0x1c9c380",
-        "alloc": { rich.to_string(): { "balance": "0xffffffffffffffffffff" } },
+        "alloc": { funded_account.to_string(): { "balance": "0xffffffffffffffffffff" } },
     })
 }
 
@@ -120,7 +121,7 @@ fn imported_cluster_chain_resumes_block_production() {
     let balance = server.result("eth_getBalance", json!([Address::repeat_byte(9), "latest"]));
     assert_eq!(balance, "0x4");
     drop(server);
-    // From here on its blocks come from its log alone.
+    // The directory now belongs to a member, which takes blocks only from its Raft log.
     let output = import_command(&genesis, &file, &second).output().unwrap();
     assert_eq!(output.status.code(), Some(1));
     assert!(errors(&output).contains("belongs to a cluster member"), "{}", errors(&output));

@@ -14,22 +14,22 @@ pub(crate) struct Server {
 
 impl Server {
     /// Starts `blockraft dev`, and waits for its banner.
-    pub(crate) fn dev(datadir: &Path, more: &[&str]) -> Self {
+    pub(crate) fn dev(datadir: &Path, extra_args: &[&str]) -> Self {
         let port = free_ports(1);
         let mut command = blockraft();
-        command.args(["dev", "-o", "json", "--port", &port.to_string()]).args(more);
+        command.args(["dev", "-o", "json", "--port", &port.to_string()]).args(extra_args);
         let mut process = NodeProcess::spawn_graceful(command.arg("--datadir").arg(datadir));
         let banner = process.wait_for_banner().unwrap();
         Self { _process: process, banner, rpc: RpcClient::local(port) }
     }
 
     /// Starts `blockraft node`, and waits until it responds.
-    pub(crate) fn node(datadir: &Path, more: &[&str]) -> Self {
+    pub(crate) fn node(datadir: &Path, extra_args: &[&str]) -> Self {
         let port = free_ports(1);
         let mut command = blockraft();
         command.args(["node", "--rpc-addr", &format!("127.0.0.1:{port}")]);
         let mut process =
-            NodeProcess::spawn_graceful(command.args(more).arg("--datadir").arg(datadir));
+            NodeProcess::spawn_graceful(command.args(extra_args).arg("--datadir").arg(datadir));
         let rpc = process.wait_for_rpc(port);
         Self { _process: process, banner: Value::Null, rpc }
     }

@@ -1,4 +1,4 @@
-//! Execution witnesses of the public chain that passes through every fork.
+//! Tests execution witnesses on the public test chain that passes through every hardfork.
 
 use crate::import::{
     files::{errors, every_fork},
@@ -41,7 +41,7 @@ fn blocks_of_every_hardfork_execute_statelessly_from_their_witnesses() {
         assert_eq!(root, block.header.state_root, "block {number}");
     }
     for (number, text) in [("0x0", "genesis has no witness"), ("0x1000", "block not found")] {
-        let answer = server.call("debug_executionWitness", json!([number]));
-        assert_eq!(answer["error"]["message"], text);
+        let response = server.call("debug_executionWitness", json!([number]));
+        assert_eq!(response["error"]["message"], text);
     }
 }

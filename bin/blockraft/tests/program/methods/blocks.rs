@@ -1,4 +1,5 @@
-//! Every method that names a block, by number, hash and tag, on every kind of node.
+//! Tests every method that has a block parameter with numbers, hashes and tags, on every kind of
+//! node.
 
 use super::harness::{ALICE, COUNTER, Node, assert_no_failures, hex};
 use crate::cluster::harness::{quantity, run};
@@ -27,6 +28,7 @@ const SEALED_FIELDS: &str = "hash blockHash blockNumber blockTimestamp transacti
     miner nonce extraData mixHash stateRoot parentBeaconBlockRoot blockAccessListHash size \
     totalDifficulty blobGasPrice";
 
+/// The result of an RPC call, or its error message.
 type Outcome = Result<Value, String>;
 
 /// The outcomes of all methods that take a tag, while `parent` is the head.
@@ -43,7 +45,7 @@ struct Chain {
     node: Node,
     home: TempDir,
     counter: Value,
-    /// A signed call of the counter by an account that sends nothing else.
+    /// A signed transaction that calls the counter, from an account that sends nothing else.
     signed: Value,
     is_anvil: bool,
 }
@@ -72,7 +74,7 @@ impl Chain {
         })
     }
 
-    /// Returns the parameters of a method, with `block` at the place that its declaration names.
+    /// Returns the parameters of a method, with `block` at the position given by its declaration.
     fn params(&self, method: &DeclaredMethod, block: Value) -> Value {
         let counter = &self.counter;
         let call = json!({ "to": self.counter, "gas": "0x80000" });
@@ -132,6 +134,7 @@ impl Chain {
         params
     }
 
+    /// Calls a method at `block`. For `eth_newFilter`, returns the logs of the new filter.
     fn ask(&self, node: &Node, method: &DeclaredMethod, block: Value) -> Outcome {
         let result = node.try_call(method.name, self.params(method, block))?;
         if method.name == "eth_newFilter" {
@@ -146,7 +149,8 @@ impl Chain {
         methods.map(|method| self.ask(node, &method, tag.into())).collect()
     }
 
-    /// Pools a transaction, and compares `pending` with the block that then includes it.
+    /// Adds a transaction to the pool, and compares `pending` with the block that then includes it.
+    /// Returns the mismatches.
     fn check_pending(
         &self,
         node: &Node,
@@ -178,7 +182,7 @@ impl Chain {
             let is_log_range = name == "eth_getLogs" || name == "eth_newFilter";
             let is_latest = PENDING_IS_LATEST.contains(&name) || (self.is_anvil && is_log_range);
             let expected = if is_latest { &latest[index] } else { &next[index] };
-            let is_right = if is_latest {
+            let is_correct = if is_latest {
                 got.is_ok() && got == expected
             } else if name.contains("AccessList") && name != "eth_createAccessList" {
                 *got == Ok(Value::Null) || fails_with(got, &["block not found"])
@@ -189,7 +193,7 @@ impl Chain {
             } else {
                 is_similar(got, expected) || fails_with(got, &["pending block has no state root"])
             };
-            if !is_right && !is_exempt(&method, got) {
+            if !is_correct && !is_exempt(&method, got) {
                 let [got, expected] =
                     [got, expected].map(|it| it.clone().map(|it| without_sealed_fields(&it)));
                 let place = format!("after {} (anvil: {})", parent["number"], self.is_anvil);
@@ -215,7 +219,8 @@ impl Chain {
         self.compare_pending(&outcomes, |_, got| is_test_method(got))
     }
 
-    /// Compares each name of a block on `node` with its first name on `source`.
+    /// Queries block `number` on `node` by every identifier (number, tags, hash), and compares each
+    /// outcome with that of the first identifier on `source`. Returns the mismatches.
     fn compare(
         &self,
         node: &Node,
@@ -228,22 +233,22 @@ impl Chain {
         let hash = source.block(&hex(number))["hash"].take();
         let mut failures = Vec::new();
         for method in self.methods() {
-            let mut names = Vec::new();
+            let mut block_ids = Vec::new();
             if method.declaration.fork == ForkRoute::EncodedBlock {
-                names.push(source.call("debug_getRawBlock", json!([hash])));
+                block_ids.push(source.call("debug_getRawBlock", json!([hash])));
             } else {
                 if takes_number(&method) {
-                    names.push(hex(number).into());
-                    names.extend(tags.clone());
+                    block_ids.push(hex(number).into());
+                    block_ids.extend(tags.clone());
                 }
-                names.extend(takes_hash(&method).then(|| hash.clone()));
+                block_ids.extend(takes_hash(&method).then(|| hash.clone()));
             }
-            let expected = self.ask(source, &method, names[0].clone());
-            for name in names {
-                let outcome = self.ask(node, &method, name.clone());
+            let expected = self.ask(source, &method, block_ids[0].clone());
+            for block_id in block_ids {
+                let outcome = self.ask(node, &method, block_id.clone());
                 if !is_acceptable(&method, &outcome, &expected) {
                     failures.push(format!(
-                        "{} at {number} as {name:.12}: {}",
+                        "{} at {number} as {block_id:.12}: {}",
                         method.name,
                         difference(&outcome, &expected)
                     ));
@@ -281,13 +286,13 @@ fn without_sealed_fields(value: &Value) -> Value {
     without_fields(value, SEALED_FIELDS)
 }
 
-/// Removes the fields at any depth whose names are among the words of `names`.
+/// Returns `value` without the fields, at any depth, that are in the space-separated list `names`.
 fn without_fields(value: &Value, names: &str) -> Value {
     match value {
         Value::Array(items) => items.iter().map(|item| without_fields(item, names)).collect(),
         Value::Object(fields) => {
-            let kept = fields.iter().filter(|(key, _)| !names.split(' ').any(|it| it == *key));
-            kept.map(|(key, field)| (key.clone(), without_fields(field, names))).collect()
+            let remaining = fields.iter().filter(|(key, _)| !names.split(' ').any(|it| it == *key));
+            remaining.map(|(key, field)| (key.clone(), without_fields(field, names))).collect()
         }
         other => other.clone(),
     }
@@ -337,8 +342,8 @@ fn pending_names_the_next_block_in_every_method() {
 fn pending_names_the_next_block_on_a_fork() {
     for (upstream, command) in [("dev --datadir data", "dev --datadir fork"), ("anvil", "anvil")] {
         let chain = Chain::start(upstream);
-        let line = format!("{command} --fork-url {} --fork-block-number 3", chain.node.url);
-        let fork = Node::start(chain.home.path(), &line);
+        let command_line = format!("{command} --fork-url {} --fork-block-number 3", chain.node.url);
+        let fork = Node::start(chain.home.path(), &command_line);
         let is_documented = |method: &DeclaredMethod, got: &Outcome| match method.declaration.fork {
             ForkRoute::Proof => fails_with(got, &["a fork has no proofs above block 3"]),
             ForkRoute::Listing => fails_with(got, &["a fork cannot list"]),
@@ -378,8 +383,8 @@ fn pending_names_the_next_block_on_a_pruned_node() {
 fn fork_responds_as_its_upstream_up_to_the_forked_block_and_serves_later_ones() {
     for (upstream, command) in [("dev --datadir data", "dev --datadir fork"), ("anvil", "anvil")] {
         let chain = Chain::start(upstream);
-        let line = format!("{command} --fork-url {} --fork-block-number 3", chain.node.url);
-        let fork = Node::start(chain.home.path(), &line);
+        let command_line = format!("{command} --fork-url {} --fork-block-number 3", chain.node.url);
+        let fork = Node::start(chain.home.path(), &command_line);
         // Otterscan's results are composed from other methods, and agree in the common fields.
         let agrees = |method: &DeclaredMethod, got: &Outcome, expected: &Outcome| {
             let is_composed = matches!(method.declaration.fork, ForkRoute::ExplorerBlock(_));
@@ -422,11 +427,11 @@ fn follower_responds_as_its_upstream_or_reports_what_it_has_pruned() {
     let upstream = &chain.node;
     let home = chain.home.path();
     let follow = |flags: &str| {
-        let line = format!(
+        let command_line = format!(
             "node --datadir copy --genesis data/genesis.json --follow {} {flags}",
             upstream.url
         );
-        let follower = Node::start(home, &line);
+        let follower = Node::start(home, &command_line);
         until("the follower has the head", || (follower.head() == upstream.head()).then_some(()));
         follower
     };
@@ -452,7 +457,7 @@ fn follower_responds_as_its_upstream_or_reports_what_it_has_pruned() {
     failures.extend(chain.compare(&pruned, upstream, head, agrees));
     failures.extend(chain.check_follower_pending(&pruned));
     failures.extend(chain.compare(&pruned, upstream, 3, |_, got, expected| {
-        // Recent headers outlast their blocks, and the hashes of older ones are not kept.
+        // Recent headers outlast their blocks, and the hashes of older ones are not retained.
         let errors = ["pruned history unavailable", "is not available", "not found"];
         got == expected || *got == Ok(Value::Null) || fails_with(got, &errors)
     }));

@@ -1,4 +1,4 @@
-//! Every way to run a call agrees with the others, and with mining it.
+//! Tests that all methods that execute a call agree with each other, and with mining the call.
 
 use super::harness::{ALICE, BOB, COUNTER, Node, assert_no_failures, hex, init_code, merged};
 use crate::cluster::harness::{blockraft, quantity};
@@ -12,7 +12,7 @@ use std::fs;
 
 /// An account whose code is overridden in calls, and set before mining.
 const OVERRIDDEN: &str = "0x00000000000000000000000000000000000c0de1";
-/// Returns `BLOBHASH(0) + GASPRICE + TIMESTAMP + NUMBER + BASEFEE`.
+/// Bytecode that returns `BLOBHASH(0) + GASPRICE + TIMESTAMP + NUMBER + BASEFEE`.
 const ENVIRONMENT: &str = "0x6000493a0142014301480160005260206000f3";
 const BLOB_HASH: &str = "0x01000000000000000000000000000000000000000000000000000000000000aa";
 
@@ -87,7 +87,8 @@ fn run(node: &Node, method: &str, call: &Value, state: &Value, block: &Value) ->
     Some(Outcome { is_success, output, gas_used, gas_estimate, text: result.to_string() })
 }
 
-/// Returns the fields of each call, with the code of [`OVERRIDDEN`] if it has any.
+/// Returns the request fields of each test call, with the code that it needs at [`OVERRIDDEN`], if
+/// any.
 fn scenarios(node: &Node) -> Vec<(Value, Option<&'static str>)> {
     let counter = node.deploy(COUNTER);
     let authority = PrivateKeySigner::from_bytes(&B256::repeat_byte(7)).unwrap();

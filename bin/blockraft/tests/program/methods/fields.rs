@@ -1,4 +1,5 @@
-//! Every field of geth's transaction request is obeyed or refused, alone and in pairs.
+//! Tests that every field of geth's transaction request is honoured or refused, singly and in
+//! pairs.
 
 use super::harness::{ALICE, BOB, COUNTER, Node, assert_no_failures, hex, merged};
 use alloy_eips::eip4844::{BYTES_PER_BLOB, kzg_to_versioned_hash};
@@ -6,7 +7,7 @@ use alloy_primitives::{B256, hex::decode};
 use serde_json::{Value, json};
 use std::fs;
 
-/// The commitment and the proof of a blob of zeros: the point at infinity.
+/// Returns the point at infinity, which is the KZG commitment and proof of a blob of zeros.
 fn infinity() -> String {
     format!("0xc0{}", "00".repeat(47))
 }
@@ -19,7 +20,7 @@ fn empty_blob_hash() -> B256 {
     kzg_to_versioned_hash(&decode(infinity()).unwrap())
 }
 
-/// Returns each field as a part of a request, with the fields of a transaction that obeys it.
+/// Returns pairs of a request fragment and the transaction fields that it must produce.
 fn fields(chain_id: &Value) -> Vec<(Value, Value)> {
     let authorization = json!({ "chainId": "0x0", "address": BOB, "nonce": "0x0", "yParity": "0x0", "r": "0x1", "s": "0x1" });
     let copied = [
@@ -63,7 +64,7 @@ fn unsigned_fields(result: &Result<Value, String>) -> Option<Value> {
 
 #[test]
 fn signed_transaction_has_every_field_of_its_request_or_is_refused() {
-    // The fields that are refused without any other, from London on and before it.
+    // The fields that are refused on their own: first from London on, then before London.
     let incomplete = "chainId commitments proofs";
     let after_berlin = format!(
         "{incomplete} maxFeePerGas maxPriorityFeePerGas authorizationList blobs blobVersionedHashes"
@@ -86,8 +87,8 @@ fn signed_transaction_has_every_field_of_its_request_or_is_refused() {
         let base = json!({ "from": ALICE, "to": BOB, "gas": "0x88888", "unknownKey": [{}] });
         for (index, (first, first_effect)) in fields.iter().enumerate() {
             for (second, second_effect) in &fields[index..] {
-                let is_alone = first == second;
-                if !is_alone && keys(first).iter().any(|key| second.get(key).is_some()) {
+                let is_single_field = first == second;
+                if !is_single_field && keys(first).iter().any(|key| second.get(key).is_some()) {
                     continue;
                 }
                 let request = merged(&merged(&base, first), second);
@@ -111,7 +112,8 @@ fn signed_transaction_has_every_field_of_its_request_or_is_refused() {
                         }
                     }
                     Err(error)
-                        if is_alone && !refused.split(' ').any(|key| first.get(key).is_some()) =>
+                        if is_single_field
+                            && !refused.split(' ').any(|key| first.get(key).is_some()) =>
                     {
                         failures.push(format!("{case}: {error}"));
                     }
@@ -127,7 +129,7 @@ fn signed_transaction_has_every_field_of_its_request_or_is_refused() {
 fn blobs_without_commitments_are_called_and_mined_as_blobs() {
     let home = tempfile::tempdir().unwrap();
     let node = Node::start(home.path(), "dev --datadir data --hardfork prague");
-    // Returns the first blob hash.
+    // The contract returns the first blob hash.
     let request = json!({ "to": node.deploy("60004960005260206000f3"), "blobs": [empty_blob()] });
     // Admission has no time limit, so the trusted setup is loaded when this transaction is mined.
     let proven = merged(&request, &json!({ "commitments": [infinity()], "proofs": [infinity()] }));
@@ -182,9 +184,12 @@ fn only_anvil_takes_bytes_without_their_prefix() {
         ("eth_getLogs", json!([{ "fromBlock": "earliest", "address": address }])),
         ("eth_getTransactionByHash", json!([hash])),
     ] {
-        let bare = params.to_string().replace(address, &address[2..]).replace(hash, &hash[2..]);
-        let bare: Value = serde_json::from_str(&bare.replace("0xa9", "a9")).unwrap();
-        assert!(dev.try_call(method, bare.clone()).unwrap_err().contains("without 0x prefix"));
-        assert_eq!(fork.call(method, bare), dev.call(method, params), "{method}");
+        let unprefixed =
+            params.to_string().replace(address, &address[2..]).replace(hash, &hash[2..]);
+        let unprefixed: Value = serde_json::from_str(&unprefixed.replace("0xa9", "a9")).unwrap();
+        assert!(
+            dev.try_call(method, unprefixed.clone()).unwrap_err().contains("without 0x prefix")
+        );
+        assert_eq!(fork.call(method, unprefixed), dev.call(method, params), "{method}");
     }
 }

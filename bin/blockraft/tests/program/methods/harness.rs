@@ -7,10 +7,10 @@ use std::{ops::Deref, path::Path};
 
 pub(super) const ALICE: &str = "0xf39fd6e51aad88f6f4ce6ab8827279cfffb92266";
 pub(super) const BOB: &str = "0x70997970c51812dc3a010c7d01b50e0d17dc79c8";
-/// Increments slot 0, and logs and returns its new value.
+/// Bytecode that increments slot 0, and logs and returns its new value.
 pub(super) const COUNTER: &str = "6000546001018060005560005260206000a060206000f3";
 
-/// A node that is killed on drop.
+/// A node's process with its RPC client. The process is killed on drop.
 pub(super) struct Node {
     client: RpcClient,
     pub(super) url: String,
@@ -26,17 +26,18 @@ impl Deref for Node {
 }
 
 impl Node {
-    /// Starts `blockraft` with the arguments in `line`, with `home` as working and home directory.
-    pub(super) fn start(home: &Path, line: &str) -> Self {
-        Self::start_with(home, line, &[])
+    /// Starts `blockraft` with the arguments in `command_line`, with `home` as working and home
+    /// directory.
+    pub(super) fn start(home: &Path, command_line: &str) -> Self {
+        Self::start_with(home, command_line, &[])
     }
 
-    /// As [`Self::start`], with additional environment variables.
-    pub(super) fn start_with(home: &Path, line: &str, variables: &[(&str, &str)]) -> Self {
+    /// Starts a node like [`Self::start`], with additional environment variables.
+    pub(super) fn start_with(home: &Path, command_line: &str, variables: &[(&str, &str)]) -> Self {
         let port = free_ports(1);
-        let mut command = blockraft(&line.split_whitespace().collect::<Vec<_>>());
+        let mut command = blockraft(&command_line.split_whitespace().collect::<Vec<_>>());
         command.envs(variables.iter().copied());
-        if line.starts_with("node") {
+        if command_line.starts_with("node") {
             command.args(["--rpc-addr", &format!("127.0.0.1:{port}")]);
         } else {
             command.args(["--silent", "--port", &port.to_string()]);
@@ -61,24 +62,24 @@ impl Node {
         })
     }
 
-    /// Sends a transaction of Alice's, and returns its receipt.
+    /// Sends a transaction from Alice, and waits for its receipt.
     pub(super) fn transact(&self, request: &Value) -> Value {
         let request = merged(request, &json!({ "from": ALICE }));
         self.receipt(&self.call("eth_sendTransaction", json!([request])))
     }
 
-    /// Deploys code, and returns its address.
+    /// Deploys a contract with this runtime code, and returns its address.
     pub(super) fn deploy(&self, code: &str) -> Value {
         self.transact(&json!({ "data": init_code(code) }))["contractAddress"].take()
     }
 }
 
-/// Returns the code that deploys `code`.
+/// Returns init code that deploys `code` as runtime code.
 pub(super) fn init_code(code: &str) -> String {
     format!("0x60{:02x}80600b6000396000f3{code}", code.len() / 2)
 }
 
-/// Returns an object with the fields of both. Those of `second` take precedence.
+/// Returns a JSON object with the fields of both objects. Those of `second` take precedence.
 pub(super) fn merged(first: &Value, second: &Value) -> Value {
     let fields = [first, second].into_iter().flat_map(|object| object.as_object().unwrap().clone());
     Value::Object(fields.collect())
@@ -88,7 +89,7 @@ pub(super) fn hex(number: u64) -> String {
     format!("{number:#x}")
 }
 
-/// Fails with all failures at once.
+/// Asserts that `failures` is empty, and otherwise prints all of them.
 #[track_caller]
 pub(super) fn assert_no_failures(failures: &[String]) {
     let lines: Vec<String> = failures.iter().map(|it| it.chars().take(700).collect()).collect();

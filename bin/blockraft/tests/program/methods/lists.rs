@@ -1,25 +1,25 @@
-//! Every list in a request is refused before its items are built, if it has too many.
+//! Tests that every oversized list in a request is refused before its items are decoded.
 
 use super::harness::{ALICE, COUNTER, Node, assert_no_failures};
 use alloy_primitives::B256;
 use blockraft_rpc::{Access, DeclaredMethod, declared_methods};
 use serde_json::json;
 
-/// Items in a flood. Each takes two to four bytes of text.
+/// The number of items in an oversized list. Each takes two to four bytes of JSON.
 const FLOOD_LEN: usize = 200_000;
-/// Parts of the name of a parameter's type that show a list in it.
+/// Substrings of a parameter's type name that indicate that it contains a list.
 const LIST_TYPES: [&str; 9] =
     ["Vec<", "Set<", "Map<", "List<", "Args", "Filter", "Payload", "Bundle", "Options"];
 
-/// Returns the parameters in which a method has lists, with `LIST` in place of the items, and an
-/// item.
+/// Returns a parameter template and a sample item for each list that a method takes. `LIST` marks
+/// the position of the items in the template.
 pub(super) fn lists(method: &str) -> Vec<(String, &'static str)> {
     let hash = format!(r#""0x{:064}""#, 1);
     let in_request = |before: &str, after: &str| {
         let access_list = format!(r#"[{before}{{"accessList":[LIST]}}{after}]"#);
         vec![(access_list, "{}")]
     };
-    let one =
+    let single_template =
         |params: &str, item| vec![(params.replace("HASH", &hash).replace("ALICE", ALICE), item)];
     match method {
         "eth_call" => {
@@ -35,35 +35,40 @@ pub(super) fn lists(method: &str) -> Vec<(String, &'static str)> {
             let in_fields = keys.map(|key| (format!(r#"[{{"{key}":[LIST]}}]"#), r#""""#));
             in_fields
                 .into_iter()
-                .chain(one(r#"[{},"latest",{"ALICE":{"state":[LIST]}}]"#, "0"))
+                .chain(single_template(r#"[{},"latest",{"ALICE":{"state":[LIST]}}]"#, "0"))
                 .collect()
         }
         "eth_simulateV1" => [
-            one(r#"[{"blockStateCalls":[LIST]}]"#, "{}"),
-            one(r#"[{"blockStateCalls":[{"calls":[LIST]}]}]"#, "{}"),
-            one(r#"[{"blockStateCalls":[{"blockOverrides":{"withdrawals":[LIST]}}]}]"#, "{}"),
+            single_template(r#"[{"blockStateCalls":[LIST]}]"#, "{}"),
+            single_template(r#"[{"blockStateCalls":[{"calls":[LIST]}]}]"#, "{}"),
+            single_template(
+                r#"[{"blockStateCalls":[{"blockOverrides":{"withdrawals":[LIST]}}]}]"#,
+                "{}",
+            ),
         ]
         .concat(),
-        "eth_callMany" | "debug_traceCallMany" => one(r#"[[{"transactions":[LIST]}]]"#, "{}"),
-        "trace_callMany" => in_request("[[", ",[]]]"),
-        "eth_callBundle" => one(r#"[{"txs":[LIST]}]"#, r#""""#),
-        "eth_feeHistory" => one(r#"["0x1","latest",[LIST]]"#, "0"),
-        "eth_getProof" => one(r#"["ALICE",[LIST]]"#, r#""""#),
-        "eth_getStorageValues" => one(r#"[{"ALICE":[LIST]}]"#, r#""""#),
-        "eth_getLogs" | "eth_newFilter" => one(r#"[{"topics":[[LIST]]}]"#, "{}"),
-        "trace_filter" => one(r#"[{"fromAddress":[LIST]}]"#, "{}"),
-        "trace_get" | "trace_replayTransaction" | "trace_replayBlockTransactions" => {
-            one("[HASH,[LIST]]", "0")
+        "eth_callMany" | "debug_traceCallMany" => {
+            single_template(r#"[[{"transactions":[LIST]}]]"#, "{}")
         }
-        "trace_rawTransaction" => one(r#"["0x",[LIST]]"#, "0"),
+        "trace_callMany" => in_request("[[", ",[]]]"),
+        "eth_callBundle" => single_template(r#"[{"txs":[LIST]}]"#, r#""""#),
+        "eth_feeHistory" => single_template(r#"["0x1","latest",[LIST]]"#, "0"),
+        "eth_getProof" => single_template(r#"["ALICE",[LIST]]"#, r#""""#),
+        "eth_getStorageValues" => single_template(r#"[{"ALICE":[LIST]}]"#, r#""""#),
+        "eth_getLogs" | "eth_newFilter" => single_template(r#"[{"topics":[[LIST]]}]"#, "{}"),
+        "trace_filter" => single_template(r#"[{"fromAddress":[LIST]}]"#, "{}"),
+        "trace_get" | "trace_replayTransaction" | "trace_replayBlockTransactions" => {
+            single_template("[HASH,[LIST]]", "0")
+        }
+        "trace_rawTransaction" => single_template(r#"["0x",[LIST]]"#, "0"),
         "debug_traceTransaction"
         | "debug_traceBlock"
         | "debug_traceBlockByHash"
-        | "debug_traceBlockByNumber" => one(r#"[HASH,{"tracerConfig":[LIST]}]"#, "{}"),
-        "testing_buildBlockV1" => one(r#"[HASH,{"withdrawals":[LIST]}]"#, "{}"),
-        "anvil_reorg" | "hardhat_reorg" => one("[1,[LIST]]", "{}"),
+        | "debug_traceBlockByNumber" => single_template(r#"[HASH,{"tracerConfig":[LIST]}]"#, "{}"),
+        "testing_buildBlockV1" => single_template(r#"[HASH,{"withdrawals":[LIST]}]"#, "{}"),
+        "anvil_reorg" | "hardhat_reorg" => single_template("[1,[LIST]]", "{}"),
         "evm_mine" | "evm_mine_detailed" | "anvil_mine_detailed" => {
-            one(r#"[{"blocks":[LIST]}]"#, "0")
+            single_template(r#"[{"blocks":[LIST]}]"#, "0")
         }
         // A transaction request is the first parameter of all others.
         _ => in_request("", ""),

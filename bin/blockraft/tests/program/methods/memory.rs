@@ -1,5 +1,5 @@
-//! A request takes at most 16 MiB plus ten times its size. The worst requests lie just under a
-//! limit, so each list is tried there, and far above.
+//! Tests that a request uses at most 16 MiB of memory plus ten times its size. The worst requests
+//! are just under a limit, so each list is tested at that length, and far above it.
 
 use super::{
     harness::{ALICE, Node, assert_no_failures},
@@ -13,7 +13,8 @@ use blockraft_primitives::limits::{
 use blockraft_rpc::{Access, declared_methods};
 use std::{collections::BTreeSet, fs, path::Path};
 
-/// The weights of an item, an array and an object, as in `crates/rpc/src/methods/lists.rs`.
+/// The weights of a JSON item, array and object towards a parameter's size limit, as in
+/// `crates/rpc/src/methods/lists.rs`.
 type Weights = [usize; 3];
 const TYPED: Weights = [1, 2, 3];
 const SINGLE_VALUE: Weights = [2, 4, 14];
@@ -22,8 +23,8 @@ const FREE_FORM: Weights = [6, 8, 40];
 /// The item that takes the most memory as a `serde_json::Value`.
 const OBJECT: &str = r#"{"":0}"#;
 
-/// Places of lists that [`lists`] lacks: unknown keys, free-form values, and the ways to the
-/// upstream. Block 0 lies below the forked block.
+/// Methods and parameter templates that [`lists`] lacks: unknown keys, free-form values, and
+/// requests that are forwarded to the upstream. Block 0 lies below the forked block.
 const OTHER_PLACES: [(&str, &str); 19] = [
     ("eth_call", r#"[{"unknown":[LIST]},"0x0"]"#),
     ("eth_call", r#"[{"authorizationList":[{"unknown":[LIST]}]}]"#),
@@ -49,18 +50,18 @@ const OTHER_PLACES: [(&str, &str); 19] = [
     ("eth_getBalance", r#"["ALICE",{"unknown":[LIST]}]"#),
 ];
 
-/// A node whose memory is measured.
+/// Measures a node's peak memory per request, and collects the requests that use too much.
 struct Probe {
     node: Node,
     failures: Vec<String>,
 }
 
 impl Probe {
-    fn start(home: &Path, line: &str) -> Self {
+    fn start(home: &Path, command_line: &str) -> Self {
         // Memory that an earlier request has freed would hide the growth of a later one. Huge
         // pages would add megabytes to it, depending on the kernel and on the thread that runs.
         let variables = [("MIMALLOC_PURGE_DELAY", "0"), ("MIMALLOC_ALLOW_THP", "0")];
-        let node = Node::start_with(home, line, &variables);
+        let node = Node::start_with(home, command_line, &variables);
         Self { node, failures: Vec::new() }
     }
 
@@ -73,7 +74,7 @@ impl Probe {
 
     /// Makes a call, records a failure if it takes too much memory, and returns its error.
     fn check(&mut self, method: &str, params: &str) -> String {
-        // This resets the peak to the present size.
+        // This resets the peak to the current size.
         fs::write(format!("/proc/{}/clear_refs", self.node.process.id()), "5").unwrap();
         let before = self.peak_bytes();
         let error = error_of(&self.node, method, params);
@@ -85,7 +86,8 @@ impl Probe {
         error
     }
 
-    /// Tries the lists that just pass each limit in place of `LIST`, and a list that passes none.
+    /// Measures `template` with `LIST` replaced by the longest list within each limit, and by a
+    /// list that exceeds all limits.
     fn check_limits(&mut self, method: &str, template: &str) {
         let lists = [
             longest_list(OBJECT, FREE_FORM),
@@ -175,8 +177,9 @@ fn list_in_place_of_any_type_of_parameter_takes_bounded_memory() {
 fn follower_reads_parameters_in_bounded_memory() {
     let home = tempfile::tempdir().unwrap();
     let upstream = Node::start(home.path(), "dev --datadir data");
-    let line = format!("node --datadir copy --genesis data/genesis.json --follow {}", upstream.url);
-    let mut follower = Probe::start(home.path(), &line);
+    let command_line =
+        format!("node --datadir copy --genesis data/genesis.json --follow {}", upstream.url);
+    let mut follower = Probe::start(home.path(), &command_line);
     follower.check_limits("eth_getTransactionCount", r#"["ALICE",[LIST]]"#);
     assert_no_failures(&follower.failures);
 }

@@ -1,4 +1,4 @@
-//! The rules in which Besu, its versions and GoQuorum differ.
+//! Tests the proof-of-authority rules that differ between versions of Besu and GoQuorum.
 
 use super::{
     cluster::Member,
@@ -17,19 +17,23 @@ use blockraft_validation::{HeaderRules, check_header};
 use serde_json::json;
 
 /// Returns a chain whose validators were upgraded from a Besu that calls EIP-2935 and omits the
-/// beacon root to one that does neither. It then passes a transition by time, and makes gas free.
+/// beacon root to one that does neither. It then passes a timestamp-based transition, and sets the
+/// base fee to zero.
 fn besu() -> Chain {
     let transitions = json!({ "qbft": [{ "block": 1_700_000_003, "blockreward": "5" }] });
     let mut chain =
         Chain::new(json!({ "qbft": {}, "zeroBaseFee": true, "transitions": transitions }))
             .on_prague();
-    let omitted = (chain.head.parent_beacon_block_root.take(), chain.head.requests_hash.take());
+    let beacon_root = chain.head.parent_beacon_block_root.take();
+    let requests_hash = chain.head.requests_hash.take();
     chain.accounts.get_mut(&HISTORY_STORAGE_ADDRESS).unwrap().storage =
         Some([(B256::ZERO, B256::with_last_byte(1))].into());
     chain = chain.extend(Qbft, 1);
-    (chain.head.parent_beacon_block_root, chain.head.requests_hash) = omitted;
+    chain.head.parent_beacon_block_root = beacon_root;
+    chain.head.requests_hash = requests_hash;
     chain = chain.extend(Qbft, 1);
-    (chain.reward, chain.head.base_fee_per_gas) = (5, Some(0));
+    chain.reward = 5;
+    chain.head.base_fee_per_gas = Some(0);
     chain.extend(Qbft, 2)
 }
 
@@ -38,7 +42,8 @@ fn goquorum() -> Chain {
     let treasury = Address::repeat_byte(0x77);
     let transitions = json!([{ "block": 2, "miningBeneficiary": treasury }, { "block": 4, "beneficiaryMode": "validators" }]);
     let mut chain = Chain::new(json!({ "qbft": {}, "transitions": transitions }));
-    (chain.head.gas_limit, chain.has_proposer_coinbase) = (700_000_000, true);
+    chain.head.gas_limit = 700_000_000;
+    chain.has_proposer_coinbase = true;
     for beneficiary in [None, Some(treasury), Some(treasury), None] {
         chain.beneficiary = beneficiary;
         chain = chain.extend(Qbft, 1);
@@ -104,7 +109,8 @@ fn import_rejects_a_poa_block_invalid_in_every_known_client_and_keeps_its_chain_
     let mut overpaid = besu();
     overpaid.reward += 1;
     let [mut jump, mut free] = [(); 2].map(|()| Chain::new(json!({ "qbft": {} })));
-    (jump.head.gas_limit, free.head.base_fee_per_gas) = (700_000_000, Some(0));
+    jump.head.gas_limit = 700_000_000;
+    free.head.base_fee_per_gas = Some(0);
     for (chain, cause) in [(overpaid, "state root"), (jump, "gas limit"), (free, "base fee")] {
         let error = chain.extend(Qbft, 1).import(&dir.path().join(&cause[..3])).unwrap_err();
         assert!(error.contains(cause), "{error}");

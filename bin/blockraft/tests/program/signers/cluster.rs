@@ -1,4 +1,4 @@
-//! A cluster that continues an imported chain.
+//! Tests clusters that continue an imported proof-of-authority chain.
 
 use super::generator::{Chain, RECORDER, command, key, recorder_call, sign};
 use crate::{
@@ -18,31 +18,32 @@ use std::{
     time::Duration,
 };
 
+/// The maximum time to wait for a command, call or transaction to succeed.
 pub(super) const PATIENCE: Duration = Duration::from_secs(60);
 
 /// A running `blockraft node`, which is killed when dropped.
 pub(super) struct Member {
     process: NodeProcess,
     datadir: PathBuf,
-    /// The member as `--members` names it.
+    /// The member's id and addresses, in the format of `--members`.
     name: String,
     pub(super) url: String,
     pub(super) client: HttpClient,
 }
 
 impl Member {
-    /// Starts member `id`. Without a genesis file it founds a cluster on its directory; with one it
-    /// waits to be added.
+    /// Starts member `id`. Without a genesis file it bootstraps a cluster on its directory; with
+    /// one it waits to be added.
     fn start(id: u64, datadir: &Path, genesis: Option<&str>) -> Self {
         Self::start_with(id, datadir, genesis, &[])
     }
 
-    /// Starts the only member of a cluster with further flags.
+    /// Starts a single-member cluster with additional flags.
     pub(super) fn alone(datadir: &Path, flags: &[&str]) -> Self {
         Self::start_with(1, datadir, None, &[&["--node-id", "1"], flags].concat())
     }
 
-    /// Imports a chain, and serves it for reading.
+    /// Imports a chain, and starts a node that serves it read-only.
     pub(super) async fn serving(chain: &Chain, datadir: &Path) -> Self {
         chain.import(datadir).unwrap();
         let member = Self::alone(datadir, &[]);
@@ -71,35 +72,36 @@ impl Member {
         Self { process, datadir: datadir.to_owned(), name, client: client(&url), url }
     }
 
-    /// Repeats a command until it succeeds.
+    /// Retries a `blockraft` command on the member's directory until it succeeds, and returns its
+    /// JSON output.
     pub(super) async fn run(&self, args: &[&str]) -> Value {
         eventually(&args.join(" "), PATIENCE, async || command(&self.datadir, args).ok()).await
     }
 
-    /// Repeats a call until it has a result other than `null`.
+    /// Retries an RPC call until it has a result other than `null`.
     pub(super) async fn get(&self, method: &str, params: Value) -> Value {
         let params = params.as_array().unwrap();
-        let ask = async || {
+        let query = async || {
             call(&self.client, method, params.clone()).await.ok().filter(|result| !result.is_null())
         };
-        eventually(method, PATIENCE, ask).await
+        eventually(method, PATIENCE, query).await
     }
 
     /// Starts another member on an empty directory, and makes it a voter.
     async fn add(&self, id: u64, chain: &Chain) -> Self {
         let datadir = self.datadir.with_file_name(format!("node-{id}"));
-        let new = Self::start(id, &datadir, Some(&chain.write_genesis(&datadir)));
-        self.run(&["member", "add", &new.name]).await;
+        let new_member = Self::start(id, &datadir, Some(&chain.write_genesis(&datadir)));
+        self.run(&["member", "add", &new_member.name]).await;
         self.run(&["member", "promote", &id.to_string()]).await;
-        new
+        new_member
     }
 
     pub(super) fn stop(mut self) {
         assert!(self.process.stop("TERM").success());
     }
 
-    /// Asserts that the member serves the foreign blocks under their hashes, with their receipts,
-    /// logs and traces.
+    /// Asserts that the member serves the imported blocks under their original hashes, with their
+    /// receipts, logs and traces.
     async fn assert_serves(&self, chain: &Chain) {
         for (block, hash) in chain.blocks.iter().zip(&chain.hashes[1..]) {
             let header = &block.header;
@@ -124,7 +126,7 @@ impl Member {
     }
 }
 
-/// Sends a transaction until a leader takes it, and returns its receipt, which must show success.
+/// Sends a transaction until a leader admits it, and returns its receipt, which must show success.
 pub(super) async fn send(client: &HttpClient, tx: &TxEnvelope) -> Value {
     let raw = json!(Bytes::from(tx.encoded_2718()));
     eventually("the transaction is admitted", PATIENCE, async || {
@@ -166,13 +168,13 @@ async fn three_members_continue_a_qbft_chain_when_their_leader_dies() {
     send(&others[0].client, &tx).await;
     for member in &others {
         member.assert_serves(&chain).await;
-        let own = member.get("eth_getBlockByNumber", json!(["0x4", false])).await;
+        let produced_block = member.get("eth_getBlockByNumber", json!(["0x4", false])).await;
         assert_eq!(
-            json!([own["parentHash"], own["difficulty"]]),
+            json!([produced_block["parentHash"], produced_block["difficulty"]]),
             json!([chain.head_hash(), "0x0"])
         );
-        assert_eq!(own["gasLimit"], json!(U256::from(chain.blocks[2].header.gas_limit)));
-        assert_eq!(member.slot(0x104).await, own["mixHash"], "PREVRANDAO");
+        assert_eq!(produced_block["gasLimit"], json!(U256::from(chain.blocks[2].header.gas_limit)));
+        assert_eq!(member.slot(0x104).await, produced_block["mixHash"], "PREVRANDAO");
         assert_eq!(member.slot(0x204).await, json!(chain.head_hash()), "BLOCKHASH");
     }
 }

@@ -1,4 +1,4 @@
-//! Following a chain of signers.
+//! Tests following a Clique or QBFT chain.
 
 use super::generator::Chain;
 use crate::import::follow::assert_is_followed;

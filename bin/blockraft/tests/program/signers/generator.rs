@@ -1,5 +1,5 @@
-//! Generates signers' chains from the engines' specifications. It keeps its own account of
-//! balances, storage and gas, and uses none of the program's rules.
+//! Generates proof-of-authority chains from the consensus engines' specifications. It computes
+//! balances, storage and gas itself, and uses none of the program's rules.
 
 use crate::cluster::harness::{CHAIN_ID, blockraft};
 use alloy_consensus::{
@@ -15,15 +15,15 @@ use blockraft_primitives::SignerEngine;
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, fs, path::Path};
 
-/// Stores `COINBASE` at slot `NUMBER`, `DIFFICULTY` 0x100 slots later and the parent's `BLOCKHASH`
-/// 0x200 slots later, and logs.
+/// The address of the recorder contract. It stores `COINBASE` at slot `NUMBER`, `DIFFICULTY` 0x100
+/// slots later and the parent's `BLOCKHASH` 0x200 slots later, and emits a log.
 pub(super) const RECORDER: Address = Address::repeat_byte(0xcc);
 const RECORDER_CODE: [u8; 26] =
     hex!("414355" "44436101000155" "6001430340436102000155" "60006000a0");
-/// The gas of a call of the recorder: the intrinsic gas, three new slots, and the other
+/// The gas used by a call of the recorder: the intrinsic gas, three new slots, and the other
 /// instructions.
 const CALL_GAS: u64 = 21_000 + 3 * 22_100 + 431;
-/// A base fee this low does not change.
+/// The base fee of the generated blocks. It is so low that EIP-1559 never changes it.
 const BASE_FEE: u64 = 7;
 const GAS_PRICE: u64 = 1_000_000_000;
 
@@ -32,7 +32,7 @@ pub(super) fn key(number: u8) -> PrivateKeySigner {
     PrivateKeySigner::from_bytes(&B256::with_last_byte(number)).unwrap()
 }
 
-/// A London chain with one call of the recorder in each block.
+/// A generated proof-of-authority chain at London, with one call of the recorder in each block.
 #[derive(Clone)]
 pub(super) struct Chain {
     pub(super) genesis: Value,
@@ -48,12 +48,13 @@ pub(super) struct Chain {
     pub(super) period: u64,
     /// Whether `COINBASE` is the proposer even with a beneficiary.
     pub(super) has_proposer_coinbase: bool,
-    /// The last header, whose other fields the next one repeats.
+    /// The last header. The next header inherits from it all fields that are not computed.
     pub(super) head: Header,
 }
 
 impl Chain {
-    /// Creates block 0 of a chain whose `config` has these keys beside the chain id and London.
+    /// Creates block 0 of a chain whose genesis config is `config`, with the chain id and London
+    /// added.
     pub(super) fn new(mut config: Value) -> Self {
         let user = GenesisAccount::default().with_balance(U256::from(10_u128.pow(21)));
         let recorder = GenesisAccount::default().with_code(Some(RECORDER_CODE.into()));
@@ -67,7 +68,8 @@ impl Chain {
             base_fee_per_gas: Some(BASE_FEE),
             ..Header::default()
         };
-        (config["chainId"], config["londonBlock"]) = (CHAIN_ID.into(), 0.into());
+        config["chainId"] = CHAIN_ID.into();
+        config["londonBlock"] = 0.into();
         let genesis = json!({
             "config": config, "alloc": accounts, "difficulty": 1, "gasLimit": head.gas_limit, "timestamp": head.timestamp,
             "extraData": head.extra_data, "baseFeePerGas": BASE_FEE,
@@ -110,8 +112,8 @@ impl Chain {
         self
     }
 
-    /// Appends blocks of an engine. Each Clique block has a vote, and the round of each BFT block
-    /// is its number modulo 2.
+    /// Appends `count` blocks sealed by `engine`. Each Clique block has a vote, and the round of
+    /// each BFT block is its number modulo 2.
     pub(super) fn extend(mut self, engine: SignerEngine, count: usize) -> Self {
         for _ in 0..count {
             self.push(engine, CHAIN_ID);
@@ -216,13 +218,13 @@ pub(super) fn write_beside(datadir: &Path, extension: &str, bytes: &[u8]) -> Str
     path.to_str().unwrap().to_owned()
 }
 
-/// Signs a legacy transaction of key 1.
+/// Signs a legacy transaction with test key 1.
 pub(super) fn sign(tx: TxLegacy) -> TxEnvelope {
     let signature = key(1).sign_hash_sync(&tx.signature_hash()).unwrap();
     tx.into_signed(signature).into()
 }
 
-/// Returns a call of the recorder.
+/// Returns a signed transaction that calls the recorder.
 pub(super) fn recorder_call(chain_id: u64, nonce: u64) -> TxEnvelope {
     sign(TxLegacy {
         chain_id: Some(chain_id),
@@ -244,7 +246,8 @@ fn seal(engine: SignerEngine, header: &mut Header, signer: &PrivateKeySigner) ->
         alloy_rlp::Header { list: true, payload_length: payload.len() }.encode(&mut rlp);
         [rlp, payload].concat()
     };
-    // A vanity with the mark of the cluster's own blocks must not make a block count as one.
+    // The vanity bytes imitate the marker of blocks that a cluster produces. The block must still
+    // count as external.
     let vanity = B256::right_padding_from(b"blockraft");
     let item = alloy_rlp::encode(vanity);
     let validators = alloy_rlp::encode(vec![signer.address()]);
@@ -256,11 +259,11 @@ fn seal(engine: SignerEngine, header: &mut Header, signer: &PrivateKeySigner) ->
             (extra.clone(), extra)
         }
         SignerEngine::Ibft1 => {
-            let with = |seal: &[u8], seals: &[u8]| {
+            let encode_extra = |seal: &[u8], seals: &[u8]| {
                 [&vanity[..], &list(&[&validators, seal, seals])].concat()
             };
-            let seal = alloy_rlp::encode(sign(keccak256(hash(with(&[0x80], &[0xc0])))));
-            (with(&seal, &seals), with(&seal, &[0xc0]))
+            let seal = alloy_rlp::encode(sign(keccak256(hash(encode_extra(&[0x80], &[0xc0])))));
+            (encode_extra(&seal, &seals), encode_extra(&seal, &[0xc0]))
         }
         SignerEngine::Ibft2 => {
             let round = alloy_rlp::encode((round as u32).to_be_bytes());

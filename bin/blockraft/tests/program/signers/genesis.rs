@@ -1,4 +1,4 @@
-//! Clusters that begin from a signers' genesis file.
+//! Tests clusters that start from a Clique, IBFT or QBFT genesis file.
 
 use super::{
     cluster::send,
@@ -13,15 +13,15 @@ use std::{fs, path::Path};
 /// Mines blocks on a one-node devnet, and returns the last one's difficulty and the fee recipient's
 /// balance.
 async fn mine(datadir: &Path, genesis: &str, count: u64) -> [Value; 2] {
-    let mut net = Devnet::start_many(1, datadir, &["--genesis", genesis], &[]);
-    let client = net.nodes[0].client();
+    let mut devnet = Devnet::start_many(1, datadir, &["--genesis", genesis], &[]);
+    let client = devnet.nodes[0].client();
     call(&client, "anvil_mine", vec![count.into()]).await.unwrap();
     let head =
         call(&client, "eth_getBlockByNumber", vec!["latest".into(), false.into()]).await.unwrap();
     assert!(quantity(&head["number"]) >= count);
     let balance =
         call(&client, "eth_getBalance", vec![head["miner"].clone(), "latest".into()]).await;
-    net.stop();
+    devnet.stop();
     [head["difficulty"].clone(), balance.unwrap()]
 }
 
@@ -34,8 +34,8 @@ async fn besu_genesis_files_keep_their_block_time_and_accept_zero_fee_transactio
             json!({ "blockperiodseconds": 1, "epochlength": 30000, "xemptyblockperiodseconds": 9 });
         let config = json!({ engine: section, "zeroBaseFee": true, "constantinoplefixblock": 0 });
         let genesis = Chain::new(config).write_genesis(&datadir);
-        let net = Devnet::start_many(1, &datadir, &["--genesis", &genesis], &[]);
-        let settings = command(&net.nodes[0].datadir, &["settings", "show"]).unwrap();
+        let devnet = Devnet::start_many(1, &datadir, &["--genesis", &genesis], &[]);
+        let settings = command(&devnet.nodes[0].datadir, &["settings", "show"]).unwrap();
         assert_eq!(
             json!([settings["blockTimeMs"], settings["emptyBlockTimeMs"]]),
             json!([1000, 9000])
@@ -43,7 +43,7 @@ async fn besu_genesis_files_keep_their_block_time_and_accept_zero_fee_transactio
         let to = TxKind::Call(key(2).address());
         let free =
             TxLegacy { chain_id: Some(CHAIN_ID), gas_limit: 21_000, to, ..TxLegacy::default() };
-        assert_eq!(send(&net.nodes[0].client(), &sign(free)).await["effectiveGasPrice"], "0x0");
+        assert_eq!(send(&devnet.nodes[0].client(), &sign(free)).await["effectiveGasPrice"], "0x0");
     }
 }
 

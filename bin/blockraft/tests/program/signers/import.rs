@@ -1,5 +1,5 @@
-//! The import of foreign blocks, the blocks that it refuses, and the take-over of a stopped
-//! directory.
+//! Tests the import of proof-of-authority blocks, the rejection of invalid ones, and the take-over
+//! of a stopped node's directory.
 
 use super::generator::{Chain, command, write_beside};
 use crate::import::files::exported;
@@ -41,7 +41,8 @@ fn rewards_and_tips_follow_genesis_config_transitions() {
         json!({ "QBFT": { "blockReward": "5000" }, "transitions": { "qbft": transitions } });
     let mut chain = Chain::new(config);
     for (reward, beneficiary) in [(5000, None), (5000, Some(treasury)), (9, None)] {
-        (chain.reward, chain.beneficiary) = (reward, beneficiary);
+        chain.reward = reward;
+        chain.beneficiary = beneficiary;
         chain = chain.extend(Qbft, 1);
     }
     let dir = tempfile::tempdir().unwrap();
@@ -57,7 +58,7 @@ fn an_invalid_block_stops_the_import_with_its_cause() {
     }
     type Damage = fn(&mut Header);
     let rows: [(Damage, &str); 7] = [
-        // Another `s` recovers another signer, which gets the tips.
+        // A different `s` value recovers a different signer, which then receives the tips.
         (|header| flip(header, 90, 1), "state root"),
         (|header| flip(header, 96, 4), "the signature in the extra data is invalid"),
         (|header| header.state_root = B256::ZERO, "state root"),

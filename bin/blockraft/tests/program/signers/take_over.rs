@@ -1,4 +1,5 @@
-//! The settings that a take-over keeps, and the copies of a chain that was taken over.
+//! Tests which settings a take-over preserves, and how copies of a chain behave after its
+//! take-over.
 
 use super::{
     cluster::{Member, PATIENCE, send},
@@ -44,16 +45,16 @@ async fn taking_over_a_poa_chain_online_or_offline_yields_the_same_chain_setting
             follower.stop();
             None
         };
-        let at = chain.head_hash().to_string();
+        let head_hash = chain.head_hash().to_string();
         let refusal = command(&datadir, &["take-over"]).unwrap_err();
-        assert!(refusal.contains(&format!("--at {at}")), "{refusal}");
-        let report = command(&datadir, &["take-over", "--at", &at]).unwrap();
+        assert!(refusal.contains(&format!("--at {head_hash}")), "{refusal}");
+        let report = command(&datadir, &["take-over", "--at", &head_hash]).unwrap();
         assert!(report["notCarried"].to_string().contains("allowlists"), "{report}");
         let member = running.unwrap_or_else(|| Member::alone(&datadir, &[]));
-        let shown = member.run(&["settings", "show"]).await;
-        let kept = ["gasLimit", "blockTimeMs", "emptyBlockTimeMs", "minPriorityFee"]
-            .map(|key| &shown[key]);
-        assert_eq!(json!(kept), json!([chain.head.gas_limit, 3000, 900_000, 9]));
+        let settings = member.run(&["settings", "show"]).await;
+        let preserved = ["gasLimit", "blockTimeMs", "emptyBlockTimeMs", "minPriorityFee"]
+            .map(|key| &settings[key]);
+        assert_eq!(json!(preserved), json!([chain.head.gas_limit, 3000, 900_000, 9]));
     }
 }
 
@@ -134,13 +135,13 @@ async fn node_importing_a_migrated_poa_chain_becomes_its_producer_only_by_buildi
 async fn only_unfinalized_imported_blocks_can_be_replaced() {
     for (name, engine) in [("qbft", Qbft), ("clique", Clique)] {
         let dir = tempfile::tempdir().unwrap();
-        let mut other = Chain::new(json!({ name: {} })).extend(engine, 1);
+        let mut remote_chain = Chain::new(json!({ name: {} })).extend(engine, 1);
         let datadir = dir.path().join("data");
-        let own = other.clone().extend(engine, 2);
-        other.period = 2;
-        let other = other.extend(engine, 3);
-        own.import(&datadir).unwrap();
-        let upstream = Member::serving(&other, &dir.path().join("upstream")).await;
+        let local_chain = remote_chain.clone().extend(engine, 2);
+        remote_chain.period = 2;
+        let remote_chain = remote_chain.extend(engine, 3);
+        local_chain.import(&datadir).unwrap();
+        let upstream = Member::serving(&remote_chain, &dir.path().join("upstream")).await;
         let follower = Member::alone(&datadir, &["--follow", &upstream.url]);
         if engine == Qbft {
             let fault = async || {
@@ -150,6 +151,6 @@ async fn only_unfinalized_imported_blocks_can_be_replaced() {
             };
             assert!(eventually("the halt", PATIENCE, fault).await.contains("finalized block"));
         }
-        follower.reach(if engine == Qbft { &own } else { &other }).await;
+        follower.reach(if engine == Qbft { &local_chain } else { &remote_chain }).await;
     }
 }

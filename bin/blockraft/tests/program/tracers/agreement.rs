@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 /// The traces of one transaction, by the name of their tracer or method.
 type Traces = BTreeMap<&'static str, Value>;
 
-/// The last value that traces have given to each field of an account.
+/// The latest value of each account field according to the traced state diffs.
 type PostState = BTreeMap<(Address, &'static str), Value>;
 
 /// The fields of an account, with the methods that return them.
@@ -23,7 +23,7 @@ const ACCOUNT_FIELDS: [(&str, &str); 3] =
 pub(super) fn check_block(chain: &Chain, block: &Value, origin: &str) -> Vec<Frame> {
     let receipts = chain.client.call("eth_getBlockReceipts", json!([block["number"]]));
     let traces = fetch(chain, block);
-    let mut all = Vec::new();
+    let mut all_frames = Vec::new();
     for (index, traces) in traces.iter().enumerate() {
         let context = format!("{}, {origin}, transaction {index}", chain.fork);
         let frames = frames::of_tree(&traces["callTracer"]);
@@ -31,10 +31,10 @@ pub(super) fn check_block(chain: &Chain, block: &Value, origin: &str) -> Vec<Fra
         check_frames(&frames, traces, &context);
         check_summaries(&frames, traces, &context);
         check_creators(chain, &block["transactions"][index], traces, &context);
-        all.extend(frames);
+        all_frames.extend(frames);
     }
     check_state(chain, block, &traces, origin);
-    all
+    all_frames
 }
 
 fn fetch(chain: &Chain, block: &Value) -> Vec<Traces> {
@@ -65,25 +65,26 @@ fn fetch(chain: &Chain, block: &Value) -> Vec<Traces> {
             traces.insert(name, results[index]["result"].clone());
         }
     }
-    let of_block = chain.client.call("trace_block", json!([number]));
+    let block_traces = chain.client.call("trace_block", json!([number]));
     let types = ["trace", "stateDiff"];
     let replays = chain.client.call("trace_replayBlockTransactions", json!([number, types]));
     let range = json!([{ "fromBlock": number, "toBlock": number }]);
-    assert_eq!(chain.client.call("trace_filter", range), of_block, "{}", chain.fork);
-    let alone =
+    assert_eq!(chain.client.call("trace_filter", range), block_traces, "{}", chain.fork);
+    let replay_calls =
         transactions.iter().map(|tx| ("trace_replayTransaction", json!([tx["hash"], types])));
-    for (alone, in_block) in chain.batch(alone).iter().zip(list(&replays)) {
+    for (single_replay, in_block) in chain.batch(replay_calls).iter().zip(list(&replays)) {
         for key in ["output", "trace", "stateDiff"] {
             assert_eq!(
-                alone[key], in_block[key],
+                single_replay[key], in_block[key],
                 "{}: {}",
                 chain.fork, in_block["transactionHash"]
             );
         }
     }
     for (index, traces) in traces.iter_mut().enumerate() {
-        let own = list(&of_block).iter().filter(|trace| trace["transactionPosition"] == index);
-        traces.insert("trace_block", own.cloned().collect());
+        let tx_traces =
+            list(&block_traces).iter().filter(|trace| trace["transactionPosition"] == index);
+        traces.insert("trace_block", tx_traces.cloned().collect());
         traces.insert("trace_replayBlockTransactions", replays[index]["trace"].clone());
         traces.insert("stateDiff", replays[index]["stateDiff"].clone());
     }
@@ -140,8 +141,9 @@ fn check_receipt(tx: &Value, receipt: &Value, traces: &Traces, context: &str) {
     let logs = logs_of("callTracer");
     let mut traced: Vec<_> = logs.iter().flat_map(list).map(|log| content(log, "index")).collect();
     traced.sort_by_key(|(index, _)| *index);
-    let kept: Vec<_> = list(&receipt["logs"]).iter().map(|log| content(log, "logIndex")).collect();
-    assert_eq!(traced, kept, "{context}: logs");
+    let receipt_logs: Vec<_> =
+        list(&receipt["logs"]).iter().map(|log| content(log, "logIndex")).collect();
+    assert_eq!(traced, receipt_logs, "{context}: logs");
     assert_eq!(logs_of("erc7562Tracer"), logs, "{context}: logs of erc7562Tracer");
     let mut top_logs = logs[0].clone();
     for log in top_logs.as_array_mut().into_iter().flatten() {
@@ -150,7 +152,8 @@ fn check_receipt(tx: &Value, receipt: &Value, traces: &Traces, context: &str) {
     assert_eq!(logs_of("onlyTopCall"), [top_logs], "{context}: logs of onlyTopCall");
 }
 
-/// Checks that every format has the frames of `callTracer`, apart from the values that it lacks.
+/// Checks that every format has the frames of `callTracer`, apart from the values that the format
+/// lacks.
 fn check_frames(expected: &[Frame], traces: &Traces, context: &str) {
     let compare = |name: &str, got: &[Frame], expected: &[Frame]| {
         for index in 0..got.len().max(expected.len()) {
@@ -195,9 +198,9 @@ fn check_frames(expected: &[Frame], traces: &Traces, context: &str) {
         outcome: Outcome::Success,
         ..frame
     };
-    let explored = as_in_parity(frames::of_list(&traces["ots_traceTransaction"]));
+    let otterscan_frames = as_in_parity(frames::of_list(&traces["ots_traceTransaction"]));
     let scripted = as_in_parity(scripted.into_iter().map(as_in_otterscan).collect());
-    compare("ots_traceTransaction", &explored, &scripted);
+    compare("ots_traceTransaction", &otterscan_frames, &scripted);
 }
 
 /// Checks the results that are derived from the frames.
@@ -228,7 +231,7 @@ fn check_summaries(frames: &[Frame], traces: &Traces, context: &str) {
         if top.outcome == Outcome::Revert { top.output.clone() } else { Bytes::new() };
     assert_eq!(traces["ots_getTransactionError"], json!(revert_data), "{context}: revert data");
 
-    // Whether an address has a precompile depends on the fork, so such calls give only a bound.
+    // Whether an address has a precompile depends on the hardfork, so such calls give only a bound.
     let count = |key: &str, has_precompiles: bool| {
         let calls =
             frames.iter().filter(|frame| frame.kind.contains("CALL") && frame.input.len() >= 4);
@@ -245,7 +248,7 @@ fn check_summaries(frames: &[Frame], traces: &Traces, context: &str) {
     }
 }
 
-/// Checks that a transaction is named as the creator of the contracts that it has left.
+/// Checks that `ots_getContractCreator` reports the transaction for each contract that it created.
 fn check_creators(chain: &Chain, tx: &Value, traces: &Traces, context: &str) {
     let operations = list(&traces["ots_getInternalOperations"]).iter();
     for creation in operations.filter(|it| it["type"] == 2 || it["type"] == 3) {
@@ -268,7 +271,7 @@ fn check_state(chain: &Chain, block: &Value, traces: &[Traces], origin: &str) {
         apply_prestate_diff(&mut geth, &traces["prestateTracer"]);
         apply_state_diff(&mut parity, &traces["stateDiff"]);
     }
-    // A block's reward is in no trace of a transaction.
+    // Skip the miner, because no transaction trace includes the block reward.
     let miner: Address = parse(&block["miner"]).unwrap();
     let mut keys: Vec<_> = geth.keys().chain(parity.keys()).filter(|key| key.0 != miner).collect();
     keys.sort_unstable();

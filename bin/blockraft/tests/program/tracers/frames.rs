@@ -5,7 +5,7 @@ use alloy_primitives::{Address, Bytes, U256};
 use serde::Deserialize;
 use serde_json::Value;
 
-/// A script that returns what `callTracer` does, as a list with depths.
+/// A JavaScript tracer that returns the frames of `callTracer` as a flat list with depths.
 pub(super) const SCRIPT: &str = r#"{
     frames: [], open: [],
     fault() {},
@@ -33,7 +33,7 @@ pub(super) const SCRIPT: &str = r#"{
     },
 }"#;
 
-/// A call, a creation or a self-destruct. A format that lacks a value has `None`.
+/// A traced call, creation or self-destruct. A field is `None` if the trace format lacks it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Frame {
     pub(super) depth: usize,
@@ -77,7 +77,7 @@ impl Frame {
         self.kind.starts_with("CREATE")
     }
 
-    /// Returns whether this is an inner call of an address that has a precompile in some fork.
+    /// Returns whether this is an inner call of an address that has a precompile in some hardfork.
     pub(super) fn calls_precompile(&self) -> bool {
         let address = U256::from_be_slice(self.to.unwrap_or_default().as_slice());
         let is_precompile = matches!(address.saturating_to::<u64>(), 1..=0x11 | 0x100);
@@ -95,12 +95,12 @@ impl Outcome {
     }
 }
 
-/// Reads a value that may be absent.
+/// Deserialises a JSON value, or returns `None` if it is `null`.
 pub(super) fn parse<'a, T: Deserialize<'a>>(value: &'a Value) -> Option<T> {
     Option::deserialize(value).unwrap_or_else(|error| panic!("{value}: {error}"))
 }
 
-/// Returns the frames of a tree with their depths.
+/// Returns the frames of a call tree in pre-order, with their depths.
 pub(super) fn nodes(frame: &Value, depth: usize) -> Vec<(&Value, usize)> {
     let inner = list(&frame["calls"]).iter().flat_map(|call| nodes(call, depth + 1));
     [(frame, depth)].into_iter().chain(inner).collect()

@@ -11,7 +11,7 @@ use blockraft_primitives::Hardfork;
 use rand::{Rng, rngs::SmallRng, seq::IndexedRandom};
 use std::collections::BTreeMap;
 
-/// A contract of one level calls those of the next.
+/// The number of levels of generated contracts. A contract calls those of the next level.
 const LEVEL_COUNT: u8 = 3;
 const CONTRACTS_PER_LEVEL: u8 = 12;
 const TRANSACTION_GAS: u64 = 12_000_000;
@@ -21,7 +21,7 @@ const EXHAUSTED: Address = Address::repeat_byte(0xe1);
 /// An account with storage and a balance, but neither code nor a nonce (EIP-7610).
 const STORAGE_ONLY: Address = Address::repeat_byte(0xe2);
 
-/// Creation code of at most 32 bytes.
+/// The init codes that generated creations use. Each has at most 32 bytes.
 const INIT_CODES: [&[u8]; 9] = [
     &[],
     // Returns one byte of code, code that begins with 0xef, and too much code.
@@ -43,7 +43,7 @@ pub(super) struct Scenario {
     pub(super) transactions: Vec<Bytes>,
 }
 
-/// Writes the code of one contract.
+/// Generates the random bytecode of one contract.
 struct Assembler<'a> {
     code: Vec<u8>,
     fork: Hardfork,
@@ -51,13 +51,13 @@ struct Assembler<'a> {
     rng: &'a mut SmallRng,
 }
 
-/// Signs the transactions of one account.
+/// Builds a list of signed transactions from one account, with consecutive nonces.
 struct Sender {
     fork: Hardfork,
     transactions: Vec<Bytes>,
 }
 
-pub(super) fn generate(fork: Hardfork, rng: &mut SmallRng) -> Scenario {
+pub(super) fn generate(hardfork: Hardfork, rng: &mut SmallRng) -> Scenario {
     let account = |code: &[u8]| GenesisAccount {
         balance: U256::from(100),
         code: Some(Bytes::copy_from_slice(code)),
@@ -66,7 +66,7 @@ pub(super) fn generate(fork: Hardfork, rng: &mut SmallRng) -> Scenario {
     let mut accounts = BTreeMap::new();
     for level in 0..LEVEL_COUNT {
         for index in 0..CONTRACTS_PER_LEVEL {
-            let code = Assembler { code: Vec::new(), fork, level, rng }.contract();
+            let code = Assembler { code: Vec::new(), fork: hardfork, level, rng }.contract();
             accounts.insert(contract(level, index), account(&code));
         }
     }
@@ -76,14 +76,14 @@ pub(super) fn generate(fork: Hardfork, rng: &mut SmallRng) -> Scenario {
     accounts.insert(STORAGE_ONLY, account(&[]).with_code(None).with_storage(Some(storage)));
     accounts.insert(key(1).address(), GenesisAccount::default().with_balance(U256::from(u64::MAX)));
 
-    let mut sender = Sender { fork, transactions: Vec::new() };
-    if fork >= Hardfork::Prague {
-        sender.delegate(0, contract(2, 0), TRANSACTION_GAS);
+    let mut builder = Sender { fork: hardfork, transactions: Vec::new() };
+    if hardfork >= Hardfork::Prague {
+        builder.delegate(0, contract(2, 0), TRANSACTION_GAS);
     }
     for index in 0..CONTRACTS_PER_LEVEL {
         let gas = [TRANSACTION_GAS, rng.random_range(25_000..200_000)];
         for gas in gas {
-            sender.send(
+            builder.send(
                 contract(0, index).into(),
                 &[1, 2, 3, 4, index],
                 rng.random_range(0..2),
@@ -92,19 +92,19 @@ pub(super) fn generate(fork: Hardfork, rng: &mut SmallRng) -> Scenario {
         }
     }
     for code in INIT_CODES {
-        sender.send(TxKind::Create, code, rng.random_range(0..2), TRANSACTION_GAS);
+        builder.send(TxKind::Create, code, rng.random_range(0..2), TRANSACTION_GAS);
     }
     for to in [EXHAUSTED, STORAGE_ONLY, Address::with_last_byte(4), key(2).address()] {
-        sender.send(to.into(), &[], 1, TRANSACTION_GAS);
+        builder.send(to.into(), &[], 1, TRANSACTION_GAS);
     }
     // From Amsterdam on, these run out of gas before their first frame.
-    sender.send(Address::repeat_byte(0xe3).into(), &[], 5, 21_000);
-    sender.send(TxKind::Create, INIT_CODES[1], 5, 60_000);
-    if fork >= Hardfork::Prague {
-        sender.delegate(1, Address::ZERO, TRANSACTION_GAS);
-        sender.delegate(2, contract(2, 1), 50_000);
+    builder.send(Address::repeat_byte(0xe3).into(), &[], 5, 21_000);
+    builder.send(TxKind::Create, INIT_CODES[1], 5, 60_000);
+    if hardfork >= Hardfork::Prague {
+        builder.delegate(1, Address::ZERO, TRANSACTION_GAS);
+        builder.delegate(2, contract(2, 1), 50_000);
     }
-    Scenario { accounts, transactions: sender.transactions }
+    Scenario { accounts, transactions: builder.transactions }
 }
 
 /// Signs and encodes a transaction.
@@ -139,7 +139,8 @@ impl Sender {
         self.transactions.push(sign(tx, &key(1)));
     }
 
-    /// Sends an authorization with this nonce, and calls its account.
+    /// Adds an EIP-7702 transaction that delegates test account 2 to `address`, and calls that
+    /// account. `nonce` is the nonce of the authorization.
     fn delegate(&mut self, nonce: u64, address: Address, gas_limit: u64) {
         let authorization = Authorization { chain_id: U256::ZERO, address, nonce };
         let signature = key(2).sign_hash_sync(&authorization.signature_hash()).unwrap();
@@ -182,7 +183,7 @@ impl Assembler<'_> {
         self.push(&wei.to_be_bytes());
     }
 
-    /// Logs the code hash of an account, or its balance on forks without `EXTCODEHASH`.
+    /// Logs the code hash of an account, or its balance on hardforks without `EXTCODEHASH`.
     fn log(&mut self) {
         self.push(STORAGE_ONLY.as_slice());
         self.code.push(if self.fork >= Hardfork::Constantinople { 0x3f } else { 0x31 });
@@ -221,9 +222,9 @@ impl Assembler<'_> {
             (0xf4, Hardfork::Homestead),
             (0xfa, Hardfork::Byzantium),
         ];
-        let known = opcodes.iter().filter(|(_, since)| *since <= self.fork).count();
-        let (opcode, _) = *opcodes[..known].choose(self.rng).unwrap();
-        // The ranges of output and input.
+        let available_count = opcodes.iter().filter(|(_, since)| *since <= self.fork).count();
+        let (opcode, _) = *opcodes[..available_count].choose(self.rng).unwrap();
+        // Push the memory ranges of the output and the input.
         self.code.extend(hex!("6020600060056000"));
         if matches!(opcode, 0xf1 | 0xf2) {
             self.push_value();
@@ -238,7 +239,7 @@ impl Assembler<'_> {
     fn target(&mut self) -> Address {
         let is_last_level = self.level + 1 == LEVEL_COUNT;
         match self.rng.random_range(0..if is_last_level { 4 } else { 12 }) {
-            // The identity, and a pairing check that fails on this input.
+            // The identity precompile, or the pairing check, which fails on this input.
             0 => Address::with_last_byte(*[4, 8].choose(self.rng).unwrap()),
             1 => Address::left_padding_from(&[0xf0, self.rng.random()]),
             2 => EXHAUSTED,
@@ -249,7 +250,7 @@ impl Assembler<'_> {
     }
 
     fn end(&mut self) {
-        let ends: [&[u8]; 9] = [
+        let terminators: [&[u8]; 9] = [
             &hex!("00"),
             // Returns or reverts with three bytes.
             &hex!("60036000f3"),
@@ -263,6 +264,6 @@ impl Assembler<'_> {
             &hex!("30ff"),
             &hex!("33ff"),
         ];
-        self.code.extend(*ends.choose(self.rng).unwrap());
+        self.code.extend(*terminators.choose(self.rng).unwrap());
     }
 }

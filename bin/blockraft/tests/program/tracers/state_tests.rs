@@ -1,5 +1,5 @@
 //! Traces a sample of the public state tests. Only their accounts and transactions are used, so a
-//! test also runs on forks that it does not list.
+//! test also runs on hardforks that it does not list.
 
 use super::{Chain, agreement, frames::parse, generator::sign, list, random_generator};
 use alloy_consensus::TxLegacy;
@@ -11,9 +11,10 @@ use rand::{Rng, rngs::SmallRng, seq::IteratorRandom};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-/// One file of this many is in the sample.
+/// The sample contains about one in this many test files.
 const SAMPLE_INTERVAL: u8 = 12;
-/// Tests beyond these limits take seconds. Deeper trees also exceed the limit of the JSON parser.
+/// The maximum size of a sampled test file. Tests beyond this limit or the following ones take
+/// seconds. Deeper call trees also exceed the JSON parser's recursion limit.
 const FILE_BYTES_MAX: usize = 1 << 20;
 const GAS_MAX: u64 = 20_000_000;
 const GAS_USED_MAX: u64 = 3_000_000;
@@ -23,10 +24,10 @@ const FRAME_COUNT_MAX: usize = 500;
 /// A transaction of a state test, with the accounts that it runs on.
 struct Case {
     name: String,
-    /// A fork that the test lists, and any other.
+    /// The hardforks to run on: one that the test lists, and an arbitrary one.
     forks: [Option<Hardfork>; 2],
     accounts: Value,
-    /// The signed transaction, and the same call in the form that every fork accepts.
+    /// The signed transaction, and the same call in the form that every hardfork accepts.
     transactions: [Option<Bytes>; 2],
 }
 
@@ -42,23 +43,26 @@ fn tracers_agree_on_public_state_tests_on_every_hardfork() {
     let files = files.filter(|(_, content)| content.len() <= FILE_BYTES_MAX);
     let mut cases: Vec<_> =
         files.filter_map(|(name, content)| Case::draw(name, &content, &mut rng)).collect();
-    for (case, fork) in cases.iter_mut().zip(Hardfork::required().cycle()) {
-        case.forks[1] = Some(fork);
+    for (case, hardfork) in cases.iter_mut().zip(Hardfork::required().cycle()) {
+        case.forks[1] = Some(hardfork);
     }
-    for fork in Hardfork::required() {
-        let chain = Chain::start(fork, BTreeMap::new());
-        let own = cases.iter().filter(|case| case.forks.contains(&Some(fork)));
-        let traced = own.filter(|case| case.run(&chain)).count();
-        assert!(traced >= 3, "{fork} has accepted only {traced} transactions of the sample");
+    for hardfork in Hardfork::required() {
+        let chain = Chain::start(hardfork, BTreeMap::new());
+        let matching_cases = cases.iter().filter(|case| case.forks.contains(&Some(hardfork)));
+        let traced_count = matching_cases.filter(|case| case.run(&chain)).count();
+        assert!(
+            traced_count >= 3,
+            "{hardfork} has accepted only {traced_count} transactions of the sample"
+        );
     }
 }
 
 impl Case {
-    /// Chooses a valid transaction of a file.
+    /// Chooses a random valid transaction from a state test file.
     fn draw(name: String, content: &[u8], rng: &mut SmallRng) -> Option<Self> {
         let tests: BTreeMap<String, Value> = serde_json::from_slice(content).unwrap();
         let test = tests.values().choose(rng)?;
-        let (fork, cases) = test["post"].as_object()?.iter().choose(rng)?;
+        let (hardfork, cases) = test["post"].as_object()?.iter().choose(rng)?;
         let is_usable = |case: &&Value| {
             let index: usize = parse(&case["indexes"]["gas"]).unwrap();
             let gas: U256 = parse(&test["transaction"]["gasLimit"][index]).unwrap();
@@ -67,8 +71,8 @@ impl Case {
         let case = list(cases).iter().filter(is_usable).choose(rng)?;
         let transactions =
             [parse(&case["txbytes"]), as_legacy(&test["transaction"], &case["indexes"])];
-        let forks = [Hardfork::from_name(fork), None];
-        Some(Self { name, forks, accounts: test["pre"].clone(), transactions })
+        let hardforks = [Hardfork::from_name(hardfork), None];
+        Some(Self { name, forks: hardforks, accounts: test["pre"].clone(), transactions })
     }
 
     /// Checks the traces of the transaction. Returns `false` if the chain refuses it, or if its
@@ -83,13 +87,13 @@ impl Case {
             let block = chain.mine();
             let calls = chain.client.call("trace_transaction", json!([hash]));
             let is_shallow = |call: &Value| list(&call["traceAddress"]).len() <= DEPTH_MAX;
-            let fits = (1..=FRAME_COUNT_MAX).contains(&list(&calls).len())
+            let is_within_limits = (1..=FRAME_COUNT_MAX).contains(&list(&calls).len())
                 && list(&calls).iter().all(is_shallow)
                 && parse::<U256>(&block["gasUsed"]) <= Some(U256::from(GAS_USED_MAX));
-            if fits {
+            if is_within_limits {
                 agreement::check_block(chain, &block, &self.name);
             }
-            fits
+            is_within_limits
         });
         chain.batch([("evm_revert", json!([snapshot])), ("anvil_dropAllTransactions", json!([]))]);
         is_traced
@@ -98,19 +102,19 @@ impl Case {
     /// Returns the calls that create the test's accounts.
     fn edits(&self) -> Vec<(&'static str, Value)> {
         let number = |value: &Value| parse::<U256>(value).unwrap();
-        let mut edits = Vec::new();
+        let mut calls = Vec::new();
         for (address, account) in self.accounts.as_object().unwrap() {
-            edits.extend([
+            calls.extend([
                 ("anvil_setBalance", json!([address, number(&account["balance"])])),
                 ("anvil_setNonce", json!([address, number(&account["nonce"])])),
                 ("anvil_setCode", json!([address, account["code"]])),
             ]);
             for (slot, value) in account["storage"].as_object().unwrap() {
                 let words = [number(&json!(slot)), number(value)].map(B256::from);
-                edits.push(("anvil_setStorageAt", json!([address, words[0], words[1]])));
+                calls.push(("anvil_setStorageAt", json!([address, words[0], words[1]])));
             }
         }
-        edits
+        calls
     }
 }
 

@@ -24,20 +24,22 @@ use std::{
     sync::atomic::{AtomicBool, Ordering},
 };
 
-/// The values of the parent state that the list names, and their changes by step.
+/// The state that a block access list (BAL) describes: the parent state's value of each account and
+/// slot in it, and their changes by step.
 pub(super) struct ListedState<'a> {
     reader: &'a dyn StateReader,
     /// The accounts, in access list order.
     accounts: Vec<ListedAccount>,
-    /// Positions in `accounts`.
+    /// The position of each address in `accounts`.
     positions: AddressMap<u32>,
-    /// Codes that the block deploys, by their hash.
+    /// Raw and analysed bytecode that the block deploys, by code hash.
     codes: B256Map<(Bytes, Bytecode)>,
     code_cache: Option<CodeCache>,
     change_count: usize,
 }
 
-/// A value before the block, and its listed value after each step that changes it.
+/// A value before the block, and the value that the block access list gives after each step that
+/// changes it.
 #[derive(Debug)]
 struct Values<T> {
     before: T,
@@ -60,7 +62,7 @@ struct ListedSlot {
     is_loaded: AtomicBool,
 }
 
-/// The state before one step.
+/// A read-only view of the state before one step of a block, derived from its access list.
 #[derive(Debug)]
 pub(super) struct ListedView<'a> {
     pub(super) state: &'a ListedState<'a>,
@@ -80,11 +82,11 @@ impl<T: Copy + PartialEq> Values<T> {
         Self { before, changes: changes.collect() }
     }
 
-    /// The value before a step.
+    /// Returns the value before the block executes `step`.
     fn at(&self, step: u64) -> T {
-        match self.changes.partition_point(|(at, _)| *at < step) {
+        match self.changes.partition_point(|(change_step, _)| *change_step < step) {
             0 => self.before,
-            later => self.changes[later - 1].1,
+            earlier_count => self.changes[earlier_count - 1].1,
         }
     }
 
@@ -92,18 +94,20 @@ impl<T: Copy + PartialEq> Values<T> {
         self.changes.last().map_or(self.before, |(_, value)| *value)
     }
 
-    /// Returns whether every listed change differs from the previous value.
+    /// Returns whether every change in the block access list differs from the previous value.
     fn is_strict(&self) -> bool {
         let mut value = self.before;
         self.changes.iter().all(|(_, next)| std::mem::replace(&mut value, *next) != *next)
     }
 
-    /// Checks the value after `step` against the list. Returns the number of changes listed for the
-    /// step (0 or 1), or `None` on a mismatch.
+    /// Checks the value after `step` against the block access list. Returns the number of changes
+    /// that the list has for the step (0 or 1), or `None` on a mismatch.
     fn confirm(&self, step: u64, value: T) -> Option<usize> {
-        let later = self.changes.partition_point(|(at, _)| *at <= step);
-        match self.changes[..later].last() {
-            Some((at, listed)) => (*listed == value).then_some(usize::from(*at == step)),
+        let earlier_count = self.changes.partition_point(|(change_step, _)| *change_step <= step);
+        match self.changes[..earlier_count].last() {
+            Some((change_step, bal_entry)) => {
+                (*bal_entry == value).then_some(usize::from(*change_step == step))
+            }
             None => (self.before == value).then_some(0),
         }
     }
@@ -116,7 +120,7 @@ impl ListedAccount {
     ) -> Result<Option<Self>, StateError> {
         let address = account.address;
         let before = reader.account(address)?;
-        let start = before.unwrap_or_default();
+        let initial = before.unwrap_or_default();
         let balances = account.balance_changes.iter();
         let nonces = account.nonce_changes.iter();
         let codes = account.code_changes.iter();
@@ -139,31 +143,31 @@ impl ListedAccount {
             let changes = changes.map(|change| (change.block_access_index.get(), change.new_value));
             read(slot.slot, changes.collect())?;
         }
-        let listed = Self {
+        let bal_entry = Self {
             before,
-            balance: Values::new(start.balance, balance),
-            nonce: Values::new(start.nonce, nonce),
-            code_hash: Values::new(start.code_hash, code),
+            balance: Values::new(initial.balance, balance),
+            nonce: Values::new(initial.nonce, nonce),
+            code_hash: Values::new(initial.code_hash, code),
             slots,
             is_loaded: AtomicBool::new(false),
         };
-        let is_strict = listed.balance.is_strict()
-            && listed.nonce.is_strict()
-            && listed.code_hash.is_strict()
-            && listed.slots.values().all(|slot| slot.values.is_strict());
+        let has_no_redundant_changes = bal_entry.balance.is_strict()
+            && bal_entry.nonce.is_strict()
+            && bal_entry.code_hash.is_strict()
+            && bal_entry.slots.values().all(|slot| slot.values.is_strict());
         // The list does not show that an empty account is deleted when it is touched (EIP-161).
         let is_empty = before.is_some_and(|account| account.is_empty());
-        Ok((is_strict && !is_empty).then_some(listed))
+        Ok((has_no_redundant_changes && !is_empty).then_some(bal_entry))
     }
 
-    /// Checks the account after `step` against the list. Returns the number of changes, or `None`
-    /// on a mismatch.
-    fn confirm(&self, step: u64, now: &Account) -> Option<usize> {
+    /// Checks the account after `step` against the block access list. Returns the number of
+    /// changes, or `None` on a mismatch.
+    fn confirm(&self, step: u64, present: &Account) -> Option<usize> {
         set(&self.is_loaded);
         Some(
-            self.balance.confirm(step, now.balance)?
-                + self.nonce.confirm(step, now.nonce)?
-                + self.code_hash.confirm(step, now.code_hash)?,
+            self.balance.confirm(step, present.balance)?
+                + self.nonce.confirm(step, present.nonce)?
+                + self.code_hash.confirm(step, present.code_hash)?,
         )
     }
 
@@ -184,46 +188,48 @@ impl ListedAccount {
     }
 
     fn diff(&self, address: Address) -> Option<AccountDiff> {
-        let now = Account {
+        let present = Account {
             nonce: self.nonce.last(),
             balance: self.balance.last(),
             code_hash: self.code_hash.last(),
         };
-        if now.is_empty() {
+        if present.is_empty() {
             let change = AccountChange::Deleted;
-            let gone = AccountDiff { address, change, storage_wiped: true, storage: Vec::new() };
-            return self.before.map(|_| gone);
+            let deletion =
+                AccountDiff { address, change, storage_wiped: true, storage: Vec::new() };
+            return self.before.map(|_| deletion);
         }
         let changed =
             self.slots.iter().filter(|(_, slot)| slot.values.last() != slot.values.before);
         let mut storage: Vec<SlotChange> = changed
-            .map(|(slot, listed)| SlotChange { slot: *slot, value: listed.values.last() })
+            .map(|(slot, bal_entry)| SlotChange { slot: *slot, value: bal_entry.values.last() })
             .collect();
         storage.sort_unstable_by_key(|change| change.slot);
-        let unchanged = self.before == Some(now);
+        let unchanged = self.before == Some(present);
         if unchanged && storage.is_empty() {
             return None;
         }
-        let change = if unchanged { AccountChange::Unchanged } else { AccountChange::Set(now) };
+        let change = if unchanged { AccountChange::Unchanged } else { AccountChange::Set(present) };
         Some(AccountDiff { address, change, storage_wiped: false, storage })
     }
 }
 
 impl<'a> ListedState<'a> {
-    /// Reads the parent values of all listed accounts and slots. Returns `None` if a listed change
-    /// changes nothing, or if the list cannot express the block's effect.
+    /// Reads the parent values of all accounts and slots in the block access list. Returns `None`
+    /// if a change in the list leaves its value the same, or if the list cannot express the block's
+    /// effect.
     pub(super) fn read(
         reader: &'a dyn StateReader,
-        list: &BlockAccessList,
+        bal: &BlockAccessList,
         code_cache: Option<CodeCache>,
     ) -> Result<Option<Self>, DatabaseError> {
         let read = |account| ListedAccount::read(reader, account);
         let (accounts, positions) = rayon::join(
-            || list.par_iter().map(read).collect::<Result<Option<Vec<_>>, StateError>>(),
-            || list.iter().zip(0..).map(|(account, at)| (account.address, at)).collect(),
+            || bal.par_iter().map(read).collect::<Result<Option<Vec<_>>, StateError>>(),
+            || bal.iter().zip(0..).map(|(account, position)| (account.address, position)).collect(),
         );
         let Some(accounts) = accounts? else { return Ok(None) };
-        let codes = list.iter().flat_map(|account| &account.code_changes).map(|change| {
+        let codes = bal.iter().flat_map(|account| &account.code_changes).map(|change| {
             let code = change.new_code();
             (hash_of(code), (code.clone(), bytecode(code.clone())))
         });
@@ -232,26 +238,27 @@ impl<'a> ListedState<'a> {
         Ok(Some(Self { reader, accounts, positions, codes, code_cache, change_count }))
     }
 
-    /// The parent state.
+    /// Returns the reader of the parent state.
     pub(super) fn reader(&self) -> &'a dyn StateReader {
         self.reader
     }
 
     fn find(&self, address: &Address) -> Option<&ListedAccount> {
-        self.positions.get(address).map(|at| &self.accounts[*at as usize])
+        self.positions.get(address).map(|position| &self.accounts[*position as usize])
     }
 
-    /// Returns the state diff that the list implies. The list is already in the diff's order.
-    pub(super) fn diff(&self, list: &BlockAccessList) -> StateDiff {
-        let accounts = self.accounts.par_iter().zip(list);
-        let accounts = accounts.filter_map(|(account, listed)| account.diff(listed.address));
+    /// Returns the state diff that the block access list implies. The list is already in the diff's
+    /// order.
+    pub(super) fn diff(&self, bal: &BlockAccessList) -> StateDiff {
+        let accounts = self.accounts.par_iter().zip(bal);
+        let accounts = accounts.filter_map(|(account, bal_entry)| account.diff(bal_entry.address));
         let accounts = accounts.collect();
         let mut codes: BTreeMap<B256, Bytes> = BTreeMap::new();
         for account in &self.accounts {
             let before = account.code_hash.before;
-            let now = account.code_hash.last();
-            if now != before && now != KECCAK256_EMPTY {
-                codes.insert(now, self.codes[&now].0.clone());
+            let present = account.code_hash.last();
+            if present != before && present != KECCAK256_EMPTY {
+                codes.insert(present, self.codes[&present].0.clone());
             }
         }
         StateDiff { accounts, codes: codes.into_values().collect() }
@@ -274,9 +281,9 @@ impl<'a> ListedState<'a> {
         slot: U256,
         step: u64,
     ) -> Result<U256, DatabaseError> {
-        let listed = self.find(&address).and_then(|account| account.slots.get(&slot));
-        match listed {
-            Some(listed) => Ok(listed.values.at(step)),
+        let bal_entry = self.find(&address).and_then(|account| account.slots.get(&slot));
+        match bal_entry {
+            Some(bal_entry) => Ok(bal_entry.values.at(step)),
             None => Ok(self.reader.storage(address, slot)?),
         }
     }
@@ -288,82 +295,89 @@ impl<'a> ListedState<'a> {
         }
     }
 
-    /// Whether a creation at this address clears old storage, which the list does not show. Also
-    /// `true` if the state cannot be read: execution without the list reports that.
-    fn has_storage_to_lose(&self, address: &Address, listed: &ListedAccount) -> bool {
-        listed.before.as_ref().is_some_and(is_open)
+    /// Returns whether a contract creation at this address clears old storage, which a block access
+    /// list does not show. Also `true` if the state cannot be read: execution without the list
+    /// reports that.
+    fn has_storage_to_lose(&self, address: &Address, bal_entry: &ListedAccount) -> bool {
+        bal_entry.before.as_ref().is_some_and(is_open)
             && self.reader.has_storage(*address).unwrap_or(true)
     }
 
-    /// Checks an account after a plain transfer against the list. Returns the number of changes, or
-    /// `None` on a mismatch.
+    /// Checks an account after a value transfer against the block access list. Returns the number
+    /// of changes, or `None` on a mismatch.
     pub(super) fn confirm_transfer(
         &self,
         step: u64,
         address: &Address,
-        now: Option<Account>,
+        present: Option<Account>,
     ) -> Option<usize> {
-        self.find(address)?.confirm(step, &now.unwrap_or_default())
+        self.find(address)?.confirm(step, &present.unwrap_or_default())
     }
 
-    /// Checks an account in revm's post-transaction state against the list. Returns the number of
-    /// changes, or `None` on a mismatch.
-    pub(super) fn confirm(&self, step: u64, address: &Address, left: &EvmAccount) -> Option<usize> {
-        let listed = self.find(address)?;
-        if left.is_created() && self.has_storage_to_lose(address, listed) {
+    /// Checks an account in revm's post-transaction state against the block access list. Returns
+    /// the number of changes, or `None` on a mismatch.
+    pub(super) fn confirm(
+        &self,
+        step: u64,
+        address: &Address,
+        evm_account: &EvmAccount,
+    ) -> Option<usize> {
+        let bal_entry = self.find(address)?;
+        if evm_account.is_created() && self.has_storage_to_lose(address, bal_entry) {
             return None;
         }
-        let is_gone = left.is_selfdestructed();
-        let now = if is_gone { Account::default() } else { account_of(&left.info) };
-        let mut changes = listed.confirm(step, &now)?;
-        for (slot, value) in &left.storage {
-            let listed = listed.slots.get(slot)?;
-            set(&listed.is_loaded);
-            let now = if is_gone { U256::ZERO } else { value.present_value };
-            changes += listed.values.confirm(step, now)?;
+        let is_destroyed = evm_account.is_selfdestructed();
+        let present = if is_destroyed { Account::default() } else { account_of(&evm_account.info) };
+        let mut changes = bal_entry.confirm(step, &present)?;
+        for (slot, value) in &evm_account.storage {
+            let bal_entry = bal_entry.slots.get(slot)?;
+            set(&bal_entry.is_loaded);
+            let present = if is_destroyed { U256::ZERO } else { value.present_value };
+            changes += bal_entry.values.confirm(step, present)?;
         }
         Some(changes)
     }
 
     /// Checks the access list of a single step against the block's. Returns the number of changes,
     /// or `None` on a mismatch.
-    pub(super) fn confirm_list(&self, own: &BlockAccessList) -> Option<usize> {
+    pub(super) fn confirm_list(&self, step_bal: &BlockAccessList) -> Option<usize> {
         let mut changes = 0;
-        for account in own {
-            let listed = self.find(&account.address)?;
+        for account in step_bal {
+            let bal_entry = self.find(&account.address)?;
             // An access list does not record contract creations.
-            if self.has_storage_to_lose(&account.address, listed) {
+            if self.has_storage_to_lose(&account.address, bal_entry) {
                 return None;
             }
-            set(&listed.is_loaded);
+            set(&bal_entry.is_loaded);
             for change in &account.balance_changes {
                 let step = change.block_access_index.get();
-                changes += listed.balance.confirm(step, change.post_balance)?;
+                changes += bal_entry.balance.confirm(step, change.post_balance)?;
             }
             for change in &account.nonce_changes {
                 let step = change.block_access_index.get();
-                changes += listed.nonce.confirm(step, change.new_nonce)?;
+                changes += bal_entry.nonce.confirm(step, change.new_nonce)?;
             }
             for change in &account.code_changes {
                 let step = change.block_access_index.get();
-                changes += listed.code_hash.confirm(step, hash_of(change.new_code()))?;
+                changes += bal_entry.code_hash.confirm(step, hash_of(change.new_code()))?;
             }
             for slot in &account.storage_reads {
-                set(&listed.slots.get(slot)?.is_loaded);
+                set(&bal_entry.slots.get(slot)?.is_loaded);
             }
             for slot in &account.storage_changes {
-                let listed = listed.slots.get(&slot.slot)?;
-                set(&listed.is_loaded);
+                let bal_entry = bal_entry.slots.get(&slot.slot)?;
+                set(&bal_entry.is_loaded);
                 for change in &slot.changes {
                     let step = change.block_access_index.get();
-                    changes += listed.values.confirm(step, change.new_value)?;
+                    changes += bal_entry.values.confirm(step, change.new_value)?;
                 }
             }
         }
         Some(changes)
     }
 
-    /// Whether everything in the list was loaded, and all its changes were made.
+    /// Returns whether execution accessed every account and slot in the block access list, and made
+    /// all of its changes.
     pub(super) fn is_confirmed(&self, changes_made: usize) -> bool {
         let is_loaded = |account: &ListedAccount| {
             let slots = account.slots.values();
@@ -385,7 +399,7 @@ impl StateReader for ListedView<'_> {
     fn storage(&self, address: Address, slot: U256) -> Result<U256, StateError> {
         let account = self.state.find(&address);
         match account.and_then(|account| account.slots.get(&slot)) {
-            Some(listed) => Ok(listed.values.at(self.step)),
+            Some(bal_entry) => Ok(bal_entry.values.at(self.step)),
             None => self.state.reader.storage(address, slot),
         }
     }

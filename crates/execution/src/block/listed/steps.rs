@@ -29,29 +29,30 @@ use std::{
     panic::{AssertUnwindSafe, catch_unwind},
 };
 
-/// The content of a transaction's receipt.
+/// The result of a transaction whose changes match the block access list.
 pub(super) struct StepResult {
     pub(super) success: bool,
     pub(super) gas_used: GasUsed,
     pub(super) logs: Vec<Log>,
-    /// Number of listed changes that the transaction made.
+    /// Number of changes in the block access list that the transaction made.
     pub(super) change_count: usize,
 }
 
-/// Runs transactions in any order, using the same fast paths as a worker.
+/// Runs transactions in any order on the state that a block access list gives for each. It uses the
+/// same fast paths as a speculative worker.
 pub(super) struct StepRunner<'a> {
     evm: BlockEvm<StepState<'a>>,
     transfers: TransferRules,
     prices: CallPrices,
 }
 
-/// The state before a step, as revm reads it.
+/// A revm database over the state before one step of a block, derived from its access list.
 struct StepState<'a> {
     state: &'a ListedState<'a>,
     parent: ParentBlock,
     step: u64,
     watch: Watch,
-    /// Codes that this thread has run.
+    /// Bytecode that this thread has loaded, by code hash.
     codes: B256Map<Bytecode>,
 }
 
@@ -71,17 +72,17 @@ impl<'a> StepRunner<'a> {
         }
     }
 
-    /// Runs consecutive transactions, the first of which is at `first`. Returns `None` if one is
-    /// invalid, or if its changes are not those of the list.
+    /// Runs consecutive transactions, the first of which is at `first_index`. Returns `None` if one
+    /// is invalid, or if its changes are not those of the block access list.
     pub(super) fn run(
         &mut self,
-        first: usize,
+        first_index: usize,
         transactions: &[Transaction],
     ) -> Option<Vec<StepResult>> {
         let prefetch = Prefetch::new(transactions.iter());
-        let run = |(number, tx)| {
-            prefetch.prepare(number);
-            self.evm.ctx.journaled_state.database.step = (first + number) as u64 + 1;
+        let run = |(offset, tx)| {
+            prefetch.prepare(offset);
+            self.evm.ctx.journaled_state.database.step = (first_index + offset) as u64 + 1;
             // After a panic, all results of this run are discarded.
             catch_unwind(AssertUnwindSafe(|| self.transact(tx))).ok()?
         };
@@ -93,16 +94,18 @@ impl<'a> StepRunner<'a> {
         let transfer = self.transfers.run(tx, |address| state.account(address, step)).ok()?;
         if let Some(TransferResult { accounts, logs }) = transfer {
             let gas_used = GasUsed::before_amsterdam(TRANSFER_GAS);
-            let changes =
-                accounts.iter().map(|(address, now)| state.confirm_transfer(step, address, *now));
+            let changes = accounts
+                .iter()
+                .map(|(address, present)| state.confirm_transfer(step, address, *present));
             let change_count = changes.sum::<Option<usize>>()?;
             return Some(StepResult { success: true, gas_used, logs, change_count });
         }
         let result = handler::transact(&mut self.evm, tx, &self.prices, TipPayment::ByEvm).ok()?;
-        let EvmResult { success, gas_used, logs, state: left } = result;
-        let changes = left.iter().map(|(address, account)| state.confirm(step, address, account));
+        let EvmResult { success, gas_used, logs, state: evm_state } = result;
+        let changes =
+            evm_state.iter().map(|(address, account)| state.confirm(step, address, account));
         let change_count = changes.sum::<Option<usize>>()?;
-        handler::recycle_state(&mut self.evm, left);
+        handler::recycle_state(&mut self.evm, evm_state);
         Some(StepResult { success, gas_used, logs, change_count })
     }
 }

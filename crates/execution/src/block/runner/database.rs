@@ -29,10 +29,10 @@ pub(super) struct RunnerDatabase<'a> {
     pub(super) watch: Watch,
     /// The block access list being built; `None` before Amsterdam.
     pub(super) access_list: Option<AccessListBuilder>,
-    /// The first failed read. It is kept here because alloy-evm converts errors of system calls to
-    /// strings.
+    /// The error of the first failed state read. It is kept here because alloy-evm converts errors
+    /// of system calls to strings.
     pub(super) failure: Option<DatabaseError>,
-    /// See [`guards_storage`].
+    /// Whether existing storage prevents contract creation (EIP-7610).
     guards_storage: bool,
 }
 
@@ -44,23 +44,29 @@ impl fmt::Debug for RunnerDatabase<'_> {
 }
 
 impl<'a> RunnerDatabase<'a> {
-    /// Creates the database for an EVM that runs `fork`.
-    pub(super) fn new(state: BlockState<'a>, fork: SpecId, watch: Watch, tx_count: usize) -> Self {
+    /// Creates the database for an EVM that runs `hardfork`.
+    pub(super) fn new(
+        state: BlockState<'a>,
+        hardfork: SpecId,
+        timer: Watch,
+        tx_count: usize,
+    ) -> Self {
         let access_list =
-            (fork >= SpecId::AMSTERDAM).then(|| AccessListBuilder::with_capacity(tx_count));
-        let guards_storage = guards_storage(fork);
-        Self { state, watch, access_list, failure: None, guards_storage }
+            (hardfork >= SpecId::AMSTERDAM).then(|| AccessListBuilder::with_capacity(tx_count));
+        let guards_storage = guards_storage(hardfork);
+        Self { state, watch: timer, access_list, failure: None, guards_storage }
     }
 
-    /// Starts a step of the block.
+    /// Starts the next transaction or the post-execution steps: restarts the timer and sets the
+    /// step of the block access list.
     pub(super) fn begin_step(&mut self, step: u64) {
         self.watch.restart();
-        if let Some(list) = &mut self.access_list {
-            list.begin_step(step);
+        if let Some(bal) = &mut self.access_list {
+            bal.begin_step(step);
         }
     }
 
-    /// Runs a plain transfer without the EVM and returns its logs. Returns `None` and changes
+    /// Runs a value transfer without the EVM and returns its logs. Returns `None` and changes
     /// nothing if the fast path does not apply.
     pub(super) fn transfer(
         &mut self,
@@ -69,13 +75,13 @@ impl<'a> RunnerDatabase<'a> {
     ) -> Result<Option<Vec<Log>>, DatabaseError> {
         let transfer = rules.run(tx, |address| self.account(address))?;
         let Some(TransferResult { accounts, logs }) = transfer else { return Ok(None) };
-        for (address, now) in accounts {
+        for (address, present) in accounts {
             let account = self.state.load(address)?;
-            if let Some(list) = &mut self.access_list {
-                let before = account.before.unwrap_or_default();
-                list.add_transfer(address, before, &now.unwrap_or_default());
+            if let Some(bal) = &mut self.access_list {
+                let parent_account = account.before.unwrap_or_default();
+                bal.add_transfer(address, parent_account, &present.unwrap_or_default());
             }
-            account.now = now;
+            account.now = present;
         }
         Ok(Some(logs))
     }
@@ -95,8 +101,8 @@ impl<'a> RunnerDatabase<'a> {
 
     /// Applies one account of revm's state after a transaction or system call.
     fn commit_account(&mut self, address: Address, account: EvmAccount) {
-        if let Some(list) = &mut self.access_list {
-            list.add(address, &account);
+        if let Some(bal) = &mut self.access_list {
+            bal.add(address, &account);
         }
         self.state.write_evm(address, account);
     }
@@ -107,11 +113,11 @@ impl Database for RunnerDatabase<'_> {
 
     fn basic(&mut self, address: Address) -> Result<Option<AccountInfo>, Self::Error> {
         let Some(account) = self.account(address)? else { return Ok(None) };
-        let is_taken = self.guards_storage && collision::is_open(&account) && {
+        let has_storage_only = self.guards_storage && collision::is_open(&account) && {
             let has_storage = self.state.has_storage(address);
             self.note_failure(has_storage)?
         };
-        Ok(Some(account_info(account, is_taken)))
+        Ok(Some(account_info(account, has_storage_only)))
     }
 
     fn code_by_hash(&mut self, code_hash: B256) -> Result<Bytecode, Self::Error> {

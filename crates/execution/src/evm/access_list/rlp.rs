@@ -8,7 +8,8 @@ use alloy_rlp::{EMPTY_LIST_CODE, EMPTY_STRING_CODE};
 /// byte.
 const LONG_LEN_MIN: usize = 56;
 
-/// An RLP encoding in reverse byte order. Items are written in reverse order.
+/// An RLP encoder that fills its buffer in reverse byte order. The caller writes items last to
+/// first.
 pub(super) struct ReverseRlp(Vec<u8>);
 
 impl ReverseRlp {

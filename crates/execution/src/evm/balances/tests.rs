@@ -1,4 +1,4 @@
-//! Which balances a transaction depends on.
+//! Tests which balances a transaction is recorded as depending on.
 
 use super::*;
 use alloy_primitives::B256;
@@ -8,14 +8,15 @@ use revm::state::AccountInfo;
 const POOL: Address = Address::repeat_byte(1);
 const CODE: B256 = B256::repeat_byte(2);
 
-/// The pool had 100 wei and has `now`.
-fn release(balances: &BalanceReads, now: u64) -> (Vec<Read>, Vec<BalanceDelta>) {
+/// Relaxes the read of a pool account whose balance went from 100 wei to `final_balance`. Returns
+/// the resulting reads and balance deltas.
+fn release(balances: &BalanceReads, final_balance: u64) -> (Vec<Read>, Vec<BalanceDelta>) {
     let seen = Account { nonce: 1, balance: U256::from(100), code_hash: CODE };
     let mut reads = vec![Read::Account(POOL, Some(seen))];
     let mut info = AccountInfo { nonce: 1, balance: seen.balance, ..Default::default() };
     info.code_hash = CODE;
     let mut account = EvmAccount::from(info);
-    account.info.balance = U256::from(now);
+    account.info.balance = U256::from(final_balance);
     account.mark_touch();
     let mut state = EvmState::from_iter([(POOL, account)]);
     let mut deltas = Vec::new();
@@ -65,21 +66,21 @@ fn account_that_may_cause_a_create_collision_stays_in_the_read_set() {
 
 #[test]
 fn balance_underflow_does_not_wrap() {
-    let below = U256::from(100).wrapping_neg();
+    let wrapped_balance = U256::from(100).wrapping_neg();
     let mut balances = cleared();
-    balances.spend(POOL, U256::from(400), below + U256::from(3));
-    assert_eq!(balances.balance_needed(POOL, below), U256::from(397));
+    balances.spend(POOL, U256::from(400), wrapped_balance + U256::from(3));
+    assert_eq!(balances.balance_needed(POOL, wrapped_balance), U256::from(397));
     balances.spend(POOL, U256::from(150), U256::from(200));
-    assert!(balances.balance_needed(POOL, below) > U256::from(1_000));
+    assert!(balances.balance_needed(POOL, wrapped_balance) > U256::from(1_000));
 }
 
 #[test]
 fn explicitly_read_balance_stays_in_the_read_set() {
     let mut read = cleared();
     read.read(POOL);
-    let mut short = cleared();
-    short.spend(POOL, U256::from(101), U256::from(100));
-    for balances in [read, short] {
+    let mut insufficient = cleared();
+    insufficient.spend(POOL, U256::from(101), U256::from(100));
+    for balances in [read, insufficient] {
         let (reads, deltas) = release(&balances, 130);
         assert!(matches!(reads[..], [Read::Account(_, Some(_))]));
         assert!(deltas.is_empty());

@@ -1,4 +1,4 @@
-//! Headers and environments of the next block.
+//! Tests the conversion of transactions to revm's environment.
 
 use super::*;
 use alloy_consensus::{
@@ -38,7 +38,7 @@ fn evm_environment_matches_alloy() {
         value,
         input: input.clone(),
     };
-    let dynamic = TxEip1559 {
+    let eip1559 = TxEip1559 {
         chain_id,
         nonce,
         gas_limit,
@@ -49,7 +49,7 @@ fn evm_environment_matches_alloy() {
         access_list: access_list.clone(),
         input: input.clone(),
     };
-    let listed = TxEip2930 {
+    let eip2930 = TxEip2930 {
         chain_id,
         nonce,
         gas_price: 11,
@@ -63,8 +63,8 @@ fn evm_environment_matches_alloy() {
     let envelopes = [
         envelope(TxLegacy { chain_id: Some(chain_id), to: kind, ..legacy.clone() }),
         envelope(legacy),
-        envelope(listed),
-        envelope(dynamic),
+        envelope(eip2930),
+        envelope(eip1559),
         TxEnvelope::Eip4844(
             alloy_consensus::TxEip4844Variant::from(TxEip4844 {
                 blob_versioned_hashes,

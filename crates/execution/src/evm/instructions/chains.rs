@@ -23,10 +23,11 @@ use revm::{
     },
 };
 
-/// Static gas, which no fork has changed for the instructions below.
+/// The static gas of each opcode. No hardfork has changed it for the opcodes in superinstructions.
 const GAS: GasTable = gas_table();
 
-/// Defines an instruction that runs revm's and then, if it is one of those named, the next one.
+/// Defines a superinstruction: it runs one of revm's instructions, and then the next one if that
+/// has one of the given opcodes.
 macro_rules! chain {
     ($name:ident $(<$n:ident>)?: $first:expr $(, $next:ident => $then:expr)*) => {
         #[inline]
@@ -60,7 +61,7 @@ chain!(swap<N>: stack::swap::<N, _, _>, POP => pop);
 chain!(dup<N>: stack::dup::<N, _, _>, AND => and, LT => lt, ADD => arithmetic::add);
 chain!(push1: stack::push::<1, _, _>, ADD => arithmetic::add, DUP2 => dup::<2, _>, DUP3 => dup::<3, _>);
 
-/// Puts the chains into an instruction table.
+/// Installs the superinstructions in an instruction table.
 pub(crate) fn install<DB: BlockDatabase>(
     table: &mut InstructionTable<EthInterpreter, EthEvmContext<DB>>,
 ) {

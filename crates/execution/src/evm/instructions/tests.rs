@@ -1,8 +1,12 @@
-//! Random contracts give the same result with these instructions as with revm's own.
+//! Tests that random contracts give the same result with the custom instructions as with revm's
+//! own.
 
 use super::new_evm;
 use crate::{
-    evm::{collision, database::ParentBlock, tx_database::TxDatabase, watchdog::Watch},
+    evm::{
+        block_instructions::new_base_evm, database::ParentBlock, tx_database::TxDatabase,
+        watchdog::Watch,
+    },
     state::block_state::BlockState,
 };
 use alloy_consensus::Header;
@@ -21,14 +25,14 @@ use std::{cell::RefCell, collections::BTreeSet};
 
 const CONTRACT: Address = Address::repeat_byte(0xcc);
 
-/// Instructions of chains, and some that interrupt them.
+/// Opcodes other than jumps that form superinstructions, and some that interrupt them.
 const STRAIGHT: [u8; 28] = [
     PUSH0, PUSH1, PUSH1, PUSH2, PUSH4, MSTORE, DUP1, DUP2, DUP3, DUP4, SWAP1, SWAP2, SWAP3, SWAP4,
     POP, POP, ADD, SUB, AND, ISZERO, ISZERO, LT, GT, EQ, NOT, MSTORE8, JUMPDEST, GAS,
 ];
 
-/// Ten blocks, most with a jump to another one. The top of the stack at the end is returned and
-/// stored.
+/// Generates bytecode of ten basic blocks, most of which jump to another one. At the end, it stores
+/// and returns the top of the stack.
 fn program(rng: &mut SmallRng) -> Vec<u8> {
     let mut code = vec![PUSH1, 1, PUSH1, 0, PUSH1, 7, PUSH1, 0, PUSH1, 1, PUSH1, 3];
     if rng.random() {
@@ -61,9 +65,9 @@ fn program(rng: &mut SmallRng) -> Vec<u8> {
             }
         }
     }
-    for at in jumps {
+    for offset in jumps {
         let target = if rng.random_ratio(1, 40) { 1 } else { *targets.choose(rng).unwrap() };
-        code[at..at + 2].copy_from_slice(&target.to_be_bytes());
+        code[offset..offset + 2].copy_from_slice(&target.to_be_bytes());
     }
     code.extend([DUP1, PUSH0, SSTORE, PUSH0, MSTORE, PUSH1, 32, PUSH0, RETURN]);
     // The end may truncate a push.
@@ -71,7 +75,7 @@ fn program(rng: &mut SmallRng) -> Vec<u8> {
     code
 }
 
-/// A chain charges the next instruction's static gas regardless of the fork.
+/// A superinstruction charges the next instruction's static gas regardless of the hardfork.
 #[test]
 fn fused_instructions_have_the_same_static_gas_in_every_hardfork() {
     for spec in (0..).map_while(SpecId::try_from_u8) {
@@ -84,7 +88,7 @@ fn fused_instructions_have_the_same_static_gas_in_every_hardfork() {
 #[test]
 fn custom_instructions_match_revm_on_random_contracts() {
     let mut rng = SmallRng::seed_from_u64(20);
-    let mut endings = BTreeSet::new();
+    let mut exit_reasons = BTreeSet::new();
     for number in 0..20_000 {
         let code = program(&mut rng);
         let mut state = MemoryState::default();
@@ -102,10 +106,10 @@ fn custom_instructions_match_revm_on_random_contracts() {
         let mut env: EvmEnv = EvmEnv::default();
         env.block_env.gas_limit = 30_000_000;
         env.block_env.difficulty = U256::ZERO;
-        let plain = collision::new_evm(database(), env.clone()).transact_raw(tx.clone()).unwrap();
-        let ours = new_evm(database(), env).transact_raw(tx).unwrap();
-        assert_eq!(ours, plain, "program {number}: {code:02x?}");
-        endings.insert(match plain.result {
+        let expected = new_base_evm(database(), env.clone()).transact_raw(tx.clone()).unwrap();
+        let actual = new_evm(database(), env).transact_raw(tx).unwrap();
+        assert_eq!(actual, expected, "program {number}: {code:02x?}");
+        exit_reasons.insert(match expected.result {
             ExecutionResult::Halt { reason, .. } => format!("{reason:?}"),
             result => {
                 assert!(result.is_success(), "nothing here reverts");
@@ -123,5 +127,5 @@ fn custom_instructions_match_revm_on_random_contracts() {
         "StackUnderflow",
         "success",
     ];
-    assert!(endings.iter().eq(all), "{endings:?}");
+    assert!(exit_reasons.iter().eq(all), "{exit_reasons:?}");
 }

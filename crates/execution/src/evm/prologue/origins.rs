@@ -6,29 +6,31 @@ use revm::{
     interpreter::{Interpreter, interpreter_types::Jumps},
 };
 
-/// Bytes of memory that are tracked.
+/// Number of leading bytes of EVM memory whose origins are tracked.
 const MEMORY_MAX: usize = 1024;
 
-/// The origin of a value.
+/// The source of a value on the EVM's stack or in its memory during a call's prologue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {
     /// The value is the same in each call of the function with an input of this length.
     Same,
+    /// The value is the caller's address.
     Caller,
-    /// CALLDATALOAD at this position.
+    /// The value is the calldata word at this offset.
     Argument(usize),
 }
 
-/// The word that begins with the function's selector.
+/// The calldata word that begins with the function's selector.
 const SELECTOR: Origin = Origin::Argument(0);
 
-/// The origins of all values, as long as they are known.
+/// Tracks the origin of each value on the stack and in memory, for as long as all are known.
 #[derive(Debug, Default)]
 pub(crate) struct Origins {
     pub(crate) stack: Vec<Origin>,
     /// Memory words that vary between calls, with their origins.
     pub(crate) words: Vec<(usize, Origin)>,
-    /// Arguments that fit into an address. The other origins are only right if they do.
+    /// Calldata offsets of the arguments that must be valid addresses. The tracked origins hold
+    /// only if they are.
     pub(crate) addresses: Vec<usize>,
 }
 
@@ -53,26 +55,26 @@ impl Origins {
                 self.replace(2, origin);
             }
             JUMP | JUMPI => {
-                let taken = usize::from(opcode - JUMP) + 1;
-                self.expect_same(taken)?;
-                self.stack.truncate(self.stack.len() - taken);
+                let operand_count = usize::from(opcode - JUMP) + 1;
+                self.expect_same(operand_count)?;
+                self.stack.truncate(self.stack.len() - operand_count);
             }
             MSTORE => {
-                let at = self.word(interpreter)?;
+                let offset = self.word(interpreter)?;
                 let origin = self.peek(1)?;
                 self.stack.truncate(self.stack.len() - 2);
-                self.words.retain(|(word, _)| *word != at);
-                self.words.extend((origin != Origin::Same).then_some((at, origin)));
+                self.words.retain(|(word, _)| *word != offset);
+                self.words.extend((origin != Origin::Same).then_some((offset, origin)));
             }
             MLOAD => {
-                let at = self.word(interpreter)?;
-                let known = self.words.iter().find(|(word, _)| *word == at);
+                let offset = self.word(interpreter)?;
+                let known = self.words.iter().find(|(word, _)| *word == offset);
                 self.replace(1, known.map_or(Origin::Same, |(_, origin)| *origin));
             }
             CALLDATALOAD => {
                 self.expect_same(1)?;
-                let at = usize::try_from(*interpreter.stack.data().last()?).ok()?;
-                self.replace(1, Origin::Argument(at));
+                let offset = usize::try_from(*interpreter.stack.data().last()?).ok()?;
+                self.replace(1, Origin::Argument(offset));
             }
             _ => return None,
         }
@@ -89,38 +91,39 @@ impl Origins {
         self.stack[top..].iter().all(|origin| *origin == Origin::Same).then_some(())
     }
 
-    /// Replaces the top `count` values.
+    /// Replaces the origins of the top `count` stack values with one `origin`.
     fn replace(&mut self, count: usize, origin: Origin) {
         self.stack.truncate(self.stack.len() - count);
         self.stack.push(origin);
     }
 
-    /// The origin of an operation's result on the top two values: compilers extract the selector
-    /// from the first word of the input, and check that arguments are addresses.
+    /// Returns the origin of a binary operation's result, or `None` if it is unknown. It recognises
+    /// how compilers extract the selector from the first word of the input, and check that
+    /// arguments are addresses.
     fn result_origin(&mut self, opcode: u8, interpreter: &Interpreter) -> Option<Origin> {
         let top = self.peek(0)?;
-        let under = self.peek(1)?;
-        let [.., under_value, top_value] = interpreter.stack.data()[..] else { return None };
+        let second = self.peek(1)?;
+        let [.., second_value, top_value] = interpreter.stack.data()[..] else { return None };
         let mut masked = |mask: U256, origin, value: U256| {
-            let addresses = U256::from_be_slice(Address::repeat_byte(0xff).as_slice());
-            (mask == addresses && value <= addresses).then(|| self.expect_address(origin))
+            let address_mask = U256::from_be_slice(Address::repeat_byte(0xff).as_slice());
+            (mask == address_mask && value <= address_mask).then(|| self.expect_address(origin))
         };
-        match (opcode, top, under) {
+        match (opcode, top, second) {
             (_, Origin::Same, Origin::Same) => Some(Origin::Same),
-            (EQ, ..) if top == under => Some(Origin::Same),
+            (EQ, ..) if top == second => Some(Origin::Same),
             (SHR, Origin::Same, SELECTOR) if top_value == U256::from(224) => Some(Origin::Same),
-            (DIV, SELECTOR, Origin::Same) if under_value == U256::ONE << 224 => Some(Origin::Same),
-            (AND, Origin::Same, origin) => masked(top_value, origin, under_value),
-            (AND, origin, Origin::Same) => masked(under_value, origin, top_value),
+            (DIV, SELECTOR, Origin::Same) if second_value == U256::ONE << 224 => Some(Origin::Same),
+            (AND, Origin::Same, origin) => masked(top_value, origin, second_value),
+            (AND, origin, Origin::Same) => masked(second_value, origin, top_value),
             _ => None,
         }
     }
 
     fn expect_address(&mut self, origin: Origin) -> Origin {
-        if let Origin::Argument(at) = origin
-            && !self.addresses.contains(&at)
+        if let Origin::Argument(offset) = origin
+            && !self.addresses.contains(&offset)
         {
-            self.addresses.push(at);
+            self.addresses.push(offset);
         }
         origin
     }
@@ -129,7 +132,7 @@ impl Origins {
     /// tracked.
     fn word(&self, interpreter: &Interpreter) -> Option<usize> {
         self.expect_same(1)?;
-        let at = usize::try_from(*interpreter.stack.data().last()?).ok()?;
-        (at % 32 == 0 && at < MEMORY_MAX).then_some(at)
+        let offset = usize::try_from(*interpreter.stack.data().last()?).ok()?;
+        (offset % 32 == 0 && offset < MEMORY_MAX).then_some(offset)
     }
 }

@@ -1,4 +1,4 @@
-//! Random contracts give the same result with and without their prologue skipped.
+//! Tests that random contracts give the same result with and without their prologue skipped.
 
 use super::skip;
 use alloy_primitives::{Address, Bytes, U256, keccak256};
@@ -13,7 +13,7 @@ use revm::{
     primitives::hardfork::SpecId,
 };
 
-/// Instructions that need no others around them.
+/// Opcodes that can be emitted alone, without immediates or set-up code.
 const SINGLE: [u8; 32] = [
     PUSH0,
     CALLER,
@@ -72,8 +72,8 @@ fn program(rng: &mut SmallRng) -> Bytes {
     for _ in 0..rng.random_range(1..30) {
         let piece = piece(rng);
         if rng.random_ratio(1, 8) {
-            let behind = code.len() + 3 + piece.len();
-            code.extend([PUSH1, behind as u8, JUMPI]);
+            let jump_target = code.len() + 3 + piece.len();
+            code.extend([PUSH1, jump_target as u8, JUMPI]);
             code.extend(piece);
             code.push(JUMPDEST);
         } else {
@@ -85,7 +85,8 @@ fn program(rng: &mut SmallRng) -> Bytes {
     code.into()
 }
 
-/// A call of one of two functions, mostly with two arguments that may be addresses.
+/// Returns the inputs and gas limit of a random call to one of two functions. Most calls have two
+/// arguments that may be addresses.
 fn call(rng: &mut SmallRng) -> (InputsImpl, u64) {
     let mut input = vec![0xaa, 0xbb, 0xcc, rng.random_range(0..2)];
     for _ in 0..2 {
@@ -123,19 +124,20 @@ fn memory_of(inputs: &mut InputsImpl) -> SharedMemory {
 
 fn run(
     code: &Bytes,
-    (mut inputs, gas): (InputsImpl, u64),
-    passes: bool,
+    mut inputs: InputsImpl,
+    gas: u64,
+    skips_prologue: bool,
 ) -> (InterpreterAction, usize) {
     let bytecode = ExtBytecode::new_with_hash(Bytecode::new_raw(code.clone()), keccak256(code));
     let spec = SpecId::OSAKA;
     let memory = memory_of(&mut inputs);
     let mut interpreter = Interpreter::new(memory, bytecode, inputs, false, spec, gas);
     let mut host = DummyHost::new(spec);
-    if passes {
+    if skips_prologue {
         skip(&mut interpreter, &mut host);
     }
-    let begun = interpreter.gas.total_gas_spent();
-    (interpreter.run_plain(&instruction_table(), &gas_table(), &mut host), begun as usize)
+    let skipped_gas = interpreter.gas.total_gas_spent();
+    (interpreter.run_plain(&instruction_table(), &gas_table(), &mut host), skipped_gas as usize)
 }
 
 #[test]
@@ -147,10 +149,11 @@ fn skipping_the_contract_prologue_does_not_change_call_results() {
         let code = program(&mut rng);
         for _ in 0..20 {
             let call = call(&mut rng);
-            let (expected, _) = run(&code, call.clone(), false);
-            let (action, begun) = run(&code, call.clone(), true);
+            let (inputs, gas) = call.clone();
+            let (expected, _) = run(&code, inputs.clone(), gas, false);
+            let (action, skipped_gas) = run(&code, inputs, gas, true);
             assert_eq!(action, expected, "program {number}: {code} {call:?}");
-            passed += usize::from(begun > 12);
+            passed += usize::from(skipped_gas > 12);
             all += 1;
         }
     }

@@ -1,4 +1,4 @@
-//! Which worker gets which transactions.
+//! Tests the assignment of transactions to workers.
 
 use super::*;
 use crate::evm::testing::unsigned;
@@ -29,10 +29,10 @@ fn assigned(transactions: &[Transaction]) -> [Vec<usize>; 2] {
     let mut assigner = Assigner::new(transactions, (0..transactions.len()).collect(), 2);
     let mut assigned = [Vec::new(), Vec::new()];
     while assigned.iter().map(Vec::len).sum::<usize>() < transactions.len() {
-        for (worker, mine) in assigned.iter_mut().enumerate() {
+        for (worker, indices) in assigned.iter_mut().enumerate() {
             let mut batch = Vec::new();
             assigner.take(worker, &mut batch, &mut Vec::new());
-            mine.extend(batch);
+            indices.extend(batch);
         }
     }
     assigned

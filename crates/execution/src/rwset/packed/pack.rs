@@ -1,4 +1,4 @@
-//! Packs reads and writes.
+//! Packs a transaction's reads and writes into one contiguous buffer.
 
 use super::{GasReservation, ReadWriteSet, read_kind, write_kind};
 use crate::rwset::{BalanceDelta, Read, Writes};
@@ -19,14 +19,14 @@ impl Packer {
         Self { fee_recipient, bytes: Vec::new() }
     }
 
-    /// Packs one transaction. `block_reads` are the indices of the reads that returned a value
-    /// written earlier in the block, ascending. Every written slot was read. Moves the changes of
-    /// accounts out of `writes`.
+    /// Packs one transaction's reads and writes. `intra_block_reads` are the indices of the reads
+    /// that returned a value written earlier in the block, ascending. Every written slot was read.
+    /// Moves the changes of accounts out of `writes`.
     pub(crate) fn pack(
         &mut self,
         reservation: GasReservation,
         reads: &[Read],
-        block_reads: &[u32],
+        intra_block_reads: &[u32],
         writes: &mut Writes,
     ) -> ReadWriteSet {
         self.bytes.clear();
@@ -35,32 +35,39 @@ impl Packer {
         let tip = take_tip(self.fee_recipient, &mut writes.deltas);
         self.bytes.extend_from_slice(&tip.to_le_bytes());
         sort(writes);
-        let mut block_reads = block_reads.iter().copied().peekable();
+        let mut intra_block_reads = intra_block_reads.iter().copied().peekable();
         // The previous read, and the position of its account among the writes.
         let mut last = None::<&Read>;
         let mut position = None;
         // Written slots that are not packed yet.
-        let mut missing: usize = writes.accounts.iter().map(|write| kept_slots(write).len()).sum();
+        let mut unpacked_slot_count: usize =
+            writes.accounts.iter().map(|write| kept_slots(write).len()).sum();
         for (index, read) in (0_u32..).zip(reads) {
-            let flag = block_reads.next_if_eq(&index).map_or(0, |_| read_kind::FROM_BLOCK);
+            let flag = intra_block_reads.next_if_eq(&index).map_or(0, |_| read_kind::FROM_BLOCK);
             let address = read.address();
-            let is_other = last.replace(read).is_none_or(|last| last.address() != address);
-            if is_other {
+            let is_new_account = last.replace(read).is_none_or(|last| last.address() != address);
+            if is_new_account {
                 position = position_of(&address, &writes.accounts, |write| &write.address);
             }
             let Read::Slot(_, slot, value) = read else {
                 self.account(address, Some(read), flag, &take_write(position, address, writes));
                 continue;
             };
-            if is_other {
+            if is_new_account {
                 self.account(address, None, 0, &take_write(position, address, writes));
             }
-            let storage = position.map_or(&[][..], |at| kept_slots(&writes.accounts[at]));
-            let now = position_of(slot, storage, |change| &change.slot);
-            missing -= usize::from(now.is_some());
-            self.slot((*slot, *value), flag, now.map(|at| storage[at].value));
+            let storage = position
+                .map_or(&[][..], |found_position| kept_slots(&writes.accounts[found_position]));
+            let slot_position = position_of(slot, storage, |change| &change.slot);
+            unpacked_slot_count -= usize::from(slot_position.is_some());
+            self.slot(
+                *slot,
+                *value,
+                flag,
+                slot_position.map(|found_position| storage[found_position].value),
+            );
         }
-        assert!(missing == 0, "a slot is read before it is written");
+        assert!(unpacked_slot_count == 0, "a slot is read before it is written");
         self.wiped_accounts(writes);
         for BalanceDelta { address, wei } in writes.deltas.iter().filter(|d| !d.wei.is_zero()) {
             self.account(*address, None, 0, &AccountWrite { wei: *wei, ..AccountWrite::default() });
@@ -77,7 +84,7 @@ impl Packer {
                 let write = take_write(Some(position), address, writes);
                 self.account(address, None, 0, &AccountWrite { storage_wiped: true, ..write });
                 for change in &writes.accounts[position].storage {
-                    self.slot((change.slot, U256::ZERO), 0, Some(change.value));
+                    self.slot(change.slot, U256::ZERO, 0, Some(change.value));
                 }
             }
         }
@@ -88,7 +95,7 @@ impl Packer {
         let mut kind = match change {
             AccountChange::Unchanged => 0,
             AccountChange::Deleted => write_kind::DELETED,
-            AccountChange::Set(now) if now.has_code() => write_kind::SET | write_kind::CODE,
+            AccountChange::Set(present) if present.has_code() => write_kind::SET | write_kind::CODE,
             AccountChange::Set(_) => write_kind::SET,
         };
         kind |= if *storage_wiped { write_kind::WIPED } else { 0 };
@@ -102,9 +109,9 @@ impl Packer {
         self.bytes.push(u8::try_from(*slot_count).unwrap_or(u8::MAX));
         self.bytes.extend_from_slice(address.as_slice());
         self.read(read, len);
-        if let AccountChange::Set(now) = change {
-            self.nonce_and_balance(now, len);
-            self.code_hash(now.code_hash);
+        if let AccountChange::Set(present) = change {
+            self.nonce_and_balance(present, len);
+            self.code_hash(present.code_hash);
         }
         if !wei.is_zero() {
             self.number(*wei, len);
@@ -122,8 +129,8 @@ impl Packer {
                 self.code_hash(account.code_hash);
                 self.number(*upfront_cost, len);
             }
-            Some(Read::Shape(_, code_hash, at_least)) => {
-                self.number(*at_least, len);
+            Some(Read::Shape(_, code_hash, balance_min)) => {
+                self.number(*balance_min, len);
                 self.code_hash(*code_hash);
             }
             Some(Read::Codeless(_, Some(account))) => self.nonce_and_balance(account, len),
@@ -140,7 +147,7 @@ impl Packer {
         len
     }
 
-    fn slot(&mut self, (slot, value): (U256, U256), flag: u8, written: Option<U256>) {
+    fn slot(&mut self, slot: U256, value: U256, flag: u8, written: Option<U256>) {
         let write = written.map_or(0, |_| write_kind::SLOT);
         let len = self.begin(read_kind::SLOT | flag, write, value | written.unwrap_or_default());
         self.bytes.extend_from_slice(&slot.to_le_bytes::<32>());
@@ -164,24 +171,25 @@ impl Packer {
     }
 }
 
-/// Removes the tip, which is the last delta. A tip of 2^128 wei or more stays there.
+/// Removes and returns the fee recipient's tip, which is the last balance delta. A tip of 2^128 wei
+/// or more stays among the deltas.
 fn take_tip(fee_recipient: Address, deltas: &mut Vec<BalanceDelta>) -> u128 {
     let is_tip =
         |last: &mut BalanceDelta| last.address == fee_recipient && last.wei.bit_len() <= 128;
     deltas.pop_if(is_tip).map_or(0, |tip| tip.wei.to())
 }
 
-/// Written slots of storage that was not cleared.
+/// Returns an account's written slots, or none if its storage was cleared.
 fn kept_slots(write: &AccountDiff) -> &[SlotChange] {
     if write.storage_wiped { &[] } else { &write.storage }
 }
 
-/// The balance that was read or required.
+/// Returns the largest amount of wei in a read: the balance that was read or required.
 fn amount_of(read: &Read) -> U256 {
     match read {
         Read::Account(_, Some(account)) | Read::Codeless(_, Some(account)) => account.balance,
         Read::Sender(_, account, upfront_cost) => account.balance.max(*upfront_cost),
-        Read::Shape(_, _, at_least) => *at_least,
+        Read::Shape(_, _, balance_min) => *balance_min,
         _ => U256::ZERO,
     }
 }
@@ -238,7 +246,7 @@ fn sort(Writes { accounts, deltas, .. }: &mut Writes) {
 struct AccountWrite {
     change: AccountChange,
     storage_wiped: bool,
-    /// The balance delta.
+    /// The balance delta in wei, modulo 2^256.
     wei: U256,
     /// Number of written slots.
     slot_count: usize,
@@ -264,8 +272,9 @@ fn take_write(position: Option<usize>, address: Address, writes: &mut Writes) ->
         write.slot_count = storage.len();
         write.change = replace(change, AccountChange::Unchanged);
     }
-    if let Ok(at) = writes.deltas.binary_search_by_key(&address, |delta| delta.address) {
-        write.wei = take(&mut writes.deltas[at].wei);
+    if let Ok(found_position) = writes.deltas.binary_search_by_key(&address, |delta| delta.address)
+    {
+        write.wei = take(&mut writes.deltas[found_position].wei);
     }
     write
 }

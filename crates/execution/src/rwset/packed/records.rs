@@ -1,5 +1,5 @@
-//! Reads a packed set record by record. Values are decoded on demand, and most never are: a
-//! location that the block has not written needs no comparison.
+//! Reads a packed read/write set record by record. Values are decoded on demand, and most never
+//! are: a location that the block has not written needs no comparison.
 
 use super::{GasReservation, ReadWriteSet, read_kind, write_kind};
 use crate::rwset::{Read, needs_serial};
@@ -10,20 +10,21 @@ use blockraft_primitives::{Account, AccountChange};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Record<'a> {
     Account(TouchedAccount<'a>),
-    /// A slot of the preceding account.
+    /// A storage slot of the account in the preceding account record.
     Slot(TouchedSlot<'a>),
 }
 
-/// An account without its slots.
+/// A transaction's packed read and write of one account, without its storage slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TouchedAccount<'a> {
-    /// Read kind, write kind, number of written slots (saturating at 255), address.
+    /// The fixed-size start of the record: read kind, write kind, number of written slots
+    /// (saturating at 255) and address.
     head: &'a [u8; HEAD_LEN],
     /// The values that were read, then those that were written.
     values: &'a [u8],
 }
 
-/// A slot.
+/// A transaction's packed read and write of one storage slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TouchedSlot<'a> {
     read_kind: u8,
@@ -32,7 +33,7 @@ pub(crate) struct TouchedSlot<'a> {
     values: &'a [u8],
 }
 
-/// Length of a set's preface: gas limit, blob gas and tip.
+/// Length of a packed set's header: gas limit, blob gas and tip.
 const PREFACE_LEN: usize = 2 * 8 + 16;
 
 /// Length of an account record's head: three bytes and an address.
@@ -60,13 +61,13 @@ impl<'a> TouchedAccount<'a> {
         self.head[2].into()
     }
 
-    /// The values that were read and those that were written.
+    /// Returns the encoded values that were read, and those that were written.
     #[inline]
     fn old_and_new_values(&self) -> (&'a [u8], &'a [u8]) {
         self.values.split_at(read_len(self.read_kind()))
     }
 
-    /// Whether the account itself was read.
+    /// Returns whether the account itself was read, not only its slots.
     #[inline]
     pub(crate) fn is_read(&self) -> bool {
         self.read_kind() & read_kind::KIND != read_kind::NOTHING
@@ -82,10 +83,10 @@ impl<'a> TouchedAccount<'a> {
     #[inline]
     pub(crate) fn needs_serial(&self) -> bool {
         // Numbers of 16 bytes are small enough, so few accounts have to be decoded.
-        let is_suspect =
+        let may_require_serial =
             self.read_kind() & read_kind::WIDE != 0 || self.values.first_chunk() == Some(&[0; 24]);
         self.read_kind() & read_kind::KIND == read_kind::ACCOUNT
-            && is_suspect
+            && may_require_serial
             && self.needs_serial_decoded()
     }
 
@@ -117,9 +118,9 @@ impl<'a> TouchedAccount<'a> {
             }
             read_kind::ACCOUNT => Read::Account(address, Some(self.old_value())),
             read_kind::SHAPE => {
-                let was = self.old_and_new_values().0;
-                let (at_least, code_hash) = was.split_at(number_len(self.read_kind()));
-                Read::Shape(address, hash_of_code(code_hash), number(at_least))
+                let read_values = self.old_and_new_values().0;
+                let (balance_min, code_hash) = read_values.split_at(number_len(self.read_kind()));
+                Read::Shape(address, hash_of_code(code_hash), number(balance_min))
             }
             read_kind::CODELESS => Read::Codeless(address, None),
             read_kind::CODELESS_ACCOUNT => Read::Codeless(address, Some(self.old_value())),
@@ -129,7 +130,7 @@ impl<'a> TouchedAccount<'a> {
         })
     }
 
-    /// Whether the read is a [`Read::Sender`].
+    /// Returns whether the record is a read of the transaction's sender ([`Read::Sender`]).
     #[inline]
     pub(crate) fn is_sender(&self) -> bool {
         self.read_kind() & read_kind::SENDER != 0
@@ -141,14 +142,15 @@ impl<'a> TouchedAccount<'a> {
         self.is_sender().then(|| self.old_value())
     }
 
-    /// Whether the kinds fit together: a sender's account is read and set, and keeps its storage.
+    /// Returns whether the read and write kinds are consistent: a sender's account is read and set,
+    /// and keeps its storage.
     fn is_well_formed(&self) -> bool {
         !self.is_sender()
             || self.read_kind() & read_kind::KIND == read_kind::ACCOUNT
                 && self.write_kind() & !(write_kind::CODE | write_kind::DELTA) == write_kind::SET
     }
 
-    /// Whether [`Self::parent_account`] returns an account.
+    /// Returns whether the record includes the parent state's account.
     #[inline]
     pub(crate) fn has_parent_account(&self) -> bool {
         self.read_kind() & read_kind::KIND == read_kind::CODELESS_ACCOUNT
@@ -160,7 +162,7 @@ impl<'a> TouchedAccount<'a> {
         self.has_parent_account().then(|| self.old_value())
     }
 
-    /// Whether there is a final value.
+    /// Returns whether the transaction set or deleted the account, or cleared its storage.
     #[inline]
     pub(crate) fn is_written(&self) -> bool {
         self.write_kind() & (write_kind::SET | write_kind::DELETED | write_kind::WIPED) != 0
@@ -178,14 +180,14 @@ impl<'a> TouchedAccount<'a> {
         self.write_kind() != 0
     }
 
-    /// Whether there is a balance delta and no final value.
+    /// Returns whether the account has a balance delta but was neither set nor deleted.
     #[inline]
     pub(crate) fn has_delta(&self) -> bool {
         self.write_kind() & (write_kind::DELTA | write_kind::SET | write_kind::DELETED)
             == write_kind::DELTA
     }
 
-    /// The final value.
+    /// Decodes the transaction's change to the account, without the balance delta.
     #[inline]
     pub(crate) fn change(&self) -> AccountChange {
         let kind = self.write_kind();
@@ -205,7 +207,7 @@ impl<'a> TouchedAccount<'a> {
         self.write_kind() & write_kind::WIPED != 0
     }
 
-    /// The balance delta, on top of the final value; modulo 2^256.
+    /// Returns the balance delta, modulo 2^256. It applies on top of the account's change.
     #[inline]
     pub(crate) fn delta(&self) -> Option<U256> {
         let wei = || number(&self.values[self.values.len() - number_len(self.read_kind())..]);
@@ -219,7 +221,7 @@ impl TouchedSlot<'_> {
         U256::from_le_bytes(*self.slot)
     }
 
-    /// The value that was read.
+    /// Returns the slot's value as the transaction read it.
     #[inline]
     pub(crate) fn old_value(&self) -> U256 {
         number(&self.values[..number_len(self.read_kind)])
@@ -230,7 +232,7 @@ impl TouchedSlot<'_> {
         self.values.len() > number_len(self.read_kind)
     }
 
-    /// The final value, if it was written.
+    /// Returns the slot's final value, if the transaction wrote it.
     #[inline]
     pub(crate) fn now(&self) -> Option<U256> {
         self.is_written().then(|| number(&self.values[number_len(self.read_kind)..]))
@@ -252,8 +254,8 @@ fn account(bytes: &[u8], read_kind: u8, has_code: bool) -> Account {
     Account { nonce: u64::from_le_bytes(*nonce), balance: number(balance), code_hash }
 }
 
-/// Decodes a number. It is copied in halves to match later copies: a load that is wider than the
-/// preceding store causes a store-forwarding stall.
+/// Decodes a little-endian number of 16 or 32 bytes. It is copied in halves to match later copies:
+/// a load that is wider than the preceding store causes a store-forwarding stall.
 #[inline]
 fn number(bytes: &[u8]) -> U256 {
     let mut number = [0; 32];
@@ -264,7 +266,7 @@ fn number(bytes: &[u8]) -> U256 {
     U256::from_le_bytes(number)
 }
 
-/// Bytes of each number in a record of this read kind.
+/// Returns the byte length of each number in a record of this read kind.
 #[inline]
 fn number_len(read_kind: u8) -> usize {
     if read_kind & read_kind::WIDE == 0 { 16 } else { 32 }
@@ -342,15 +344,16 @@ impl ReadWriteSet {
         Some(Self(bytes.into()))
     }
 
-    /// The records in the order of the reads.
+    /// Returns the records, in the order of the transaction's reads.
     #[inline]
     pub(crate) fn records(&self) -> Records<'_> {
         Records(&self.0[PREFACE_LEN..])
     }
 
-    /// Whether the set has a [`Read::Sender`].
+    /// Returns whether the set has a relaxed read of the sender ([`Read::Sender`]).
     pub(crate) fn has_sender_read(&self) -> bool {
-        self.records().any(|record| matches!(record, Record::Account(it) if it.is_sender()))
+        self.records()
+            .any(|record| matches!(record, Record::Account(account) if account.is_sender()))
     }
 
     #[inline]
@@ -360,25 +363,25 @@ impl ReadWriteSet {
 
     #[inline]
     pub(crate) fn reservation(&self) -> GasReservation {
-        let number = |at: usize| {
-            u64::from_le_bytes(*self.preface()[at..].first_chunk().expect("it has two of them"))
+        let number = |offset: usize| {
+            u64::from_le_bytes(*self.preface()[offset..].first_chunk().expect("it has two of them"))
         };
         GasReservation { gas_limit: number(0), blob_gas: number(8) }
     }
 
-    /// Wei that the fee recipient receives.
+    /// Returns the tip that the fee recipient receives, in wei.
     #[inline]
     pub(crate) fn tip(&self) -> u128 {
         u128::from_le_bytes(*self.preface().last_chunk().expect("it ends with it"))
     }
 }
 
-/// A cursor over the remaining records. Reading an account and then its slots is faster than using
-/// the iterator.
+/// A cursor over the remaining records of a packed read/write set. Reading an account and then its
+/// slots is faster than using the iterator.
 pub(crate) struct Records<'a>(&'a [u8]);
 
 impl<'a> Records<'a> {
-    /// The next record, if it is an account.
+    /// Consumes and returns the next record if it is an account record.
     #[inline]
     pub(crate) fn account(&mut self) -> Option<TouchedAccount<'a>> {
         let [read_kind, write_kind] = *self.0.first_chunk()?;
@@ -392,7 +395,7 @@ impl<'a> Records<'a> {
         Some(TouchedAccount { head, values })
     }
 
-    /// The next record, if it is a slot.
+    /// Consumes and returns the next record if it is a slot record.
     #[inline]
     pub(crate) fn slot(&mut self) -> Option<TouchedSlot<'a>> {
         let [read_kind, write_kind] = *self.0.first_chunk()?;

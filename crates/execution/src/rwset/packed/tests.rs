@@ -45,30 +45,30 @@ fn packed_read_write_set_stores_each_write_with_the_read_of_the_same_account_or_
     };
     let reservation = GasReservation { gas_limit: 7, blob_gas: 8 };
     let rwset = Packer::new(MINER).pack(reservation, &reads, &[2], &mut writes);
-    let said = rwset.records().map(|record| match record {
+    let decoded = rwset.records().map(|record| match record {
         Record::Account(account) => {
-            let became = (account.change(), account.delta());
-            (*account.address(), account.read(), account.is_block_read(), Ok(became))
+            let account_write = (account.change(), account.delta());
+            (*account.address(), account.read(), account.is_block_read(), Ok(account_write))
         }
         Record::Slot(slot) => {
             let read = Read::Slot(TOKEN, slot.slot(), slot.old_value());
             (TOKEN, Some(read), slot.is_block_read(), Err(slot.now()))
         }
     });
-    let became = |change, wei: u64| Ok((change, (wei > 0).then(|| U256::from(wei))));
+    let account_write = |change, wei: u64| Ok((change, (wei > 0).then(|| U256::from(wei))));
     let slot = |value: u64| Err(Some(U256::from(value)));
     let same = AccountChange::Unchanged;
     let taken = Ok((same, Some(U256::from(2).wrapping_neg())));
     let expected = [
-        (ALICE, Some(reads[0]), false, became(AccountChange::Set(now), 0)),
-        (TOKEN, Some(reads[1]), false, became(same, 0)),
+        (ALICE, Some(reads[0]), false, account_write(AccountChange::Set(now), 0)),
+        (TOKEN, Some(reads[1]), false, account_write(same, 0)),
         (TOKEN, Some(reads[2]), true, slot(51)),
         (BOB, Some(reads[3]), false, taken),
-        (TOKEN, None, false, became(same, 0)),
+        (TOKEN, None, false, account_write(same, 0)),
         (TOKEN, Some(reads[4]), false, slot(41)),
-        (Address::ZERO, None, false, became(same, 8)),
+        (Address::ZERO, None, false, account_write(same, 8)),
     ];
-    assert_eq!(said.collect::<Vec<_>>(), expected);
+    assert_eq!(decoded.collect::<Vec<_>>(), expected);
     assert_eq!((rwset.reservation(), rwset.tip()), (reservation, 6));
 }
 
@@ -77,16 +77,17 @@ fn packed_read_write_set_is_independent_of_write_order() {
     // Short and long lists, with and without cleared storage.
     for (count, storage_wiped) in [(3, false), (3, true), (12, false), (12, true)] {
         let address = |number: u64| Address::with_last_byte(number as u8);
-        let slots = |of: u64| (0..count).map(move |number| slot(number, of + number + 1));
-        let reads_of = |of: u64| {
-            let slots = slots(of).map(move |slot| Read::Slot(address(of), slot.slot, U256::ZERO));
-            std::iter::once(Read::Account(address(of), None)).chain(slots)
+        let slots = |owner: u64| (0..count).map(move |number| slot(number, owner + number + 1));
+        let reads_of = |owner: u64| {
+            let slots =
+                slots(owner).map(move |slot| Read::Slot(address(owner), slot.slot, U256::ZERO));
+            std::iter::once(Read::Account(address(owner), None)).chain(slots)
         };
         let reads: Vec<Read> = (0..count).flat_map(reads_of).collect();
         let mut accounts: Vec<AccountDiff> = (0..count)
-            .map(|of| AccountDiff {
+            .map(|owner| AccountDiff {
                 storage_wiped,
-                ..diff(address(of), AccountChange::Deleted, slots(of).collect())
+                ..diff(address(owner), AccountChange::Deleted, slots(owner).collect())
             })
             .collect();
         let pack = |accounts: &[AccountDiff]| {
@@ -110,11 +111,11 @@ fn truncated_read_write_set_is_rejected() {
     let rwset =
         Packer::new(MINER).pack(GasReservation::default(), &reads, &[], &mut Writes::default());
     let bytes = rwset.as_bytes();
-    let whole: Vec<usize> =
+    let decodable_lens: Vec<usize> =
         (0..=bytes.len()).filter(|end| ReadWriteSet::decode(&bytes[..*end]).is_some()).collect();
     let head = 32;
     let first = 3 + 20;
-    assert_eq!(whole, [head, head + first, bytes.len()]);
+    assert_eq!(decodable_lens, [head, head + first, bytes.len()]);
 }
 
 #[test]

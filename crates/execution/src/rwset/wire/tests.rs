@@ -13,7 +13,8 @@ fn outcomes(reversed: bool) -> Vec<(usize, Outcome)> {
     outcomes_with(reversed, GasUsed::before_amsterdam(30_000))
 }
 
-/// revm's maps return writes in no order.
+/// Returns sample outcomes. `reversed` reverses the writes, because revm's maps return them in
+/// arbitrary order.
 fn outcomes_with(reversed: bool, gas_used: GasUsed) -> Vec<(usize, Outcome)> {
     let address = Address::repeat_byte;
     let account = Account { nonce: 3, balance: U256::from(1_000), ..Default::default() };
@@ -72,7 +73,7 @@ fn outcomes_with(reversed: bool, gas_used: GasUsed) -> Vec<(usize, Outcome)> {
     vec![(4, call.unwrap()), (700, reverted.unwrap())]
 }
 
-/// With gas sums of Amsterdam.
+/// Returns sample outcomes with Amsterdam's separate execution gas and state gas.
 fn outcomes_of_amsterdam() -> Vec<(usize, Outcome)> {
     outcomes_with(false, GasUsed { paid: 30_000, execution: 27_000, state: 9_000 })
 }
@@ -101,16 +102,17 @@ fn with_sender_read(mut outcomes: Vec<(usize, Outcome)>) -> Vec<(usize, Outcome)
 #[test]
 fn read_write_set_wire_format_is_stable() {
     let hex = |outcomes: &[_]| alloy_primitives::hex::encode(encode_outcomes(outcomes));
-    let frozen = include_str!("../../../testdata/outcomes-v8.hex").trim();
-    assert_eq!(hex(&outcomes(false)), frozen);
-    let frozen = include_str!("../../../testdata/outcomes-v9.hex").trim();
-    assert_eq!(hex(&outcomes_of_amsterdam()), frozen);
-    let current = [outcomes(false), outcomes_of_amsterdam()].map(|it| hex(&with_sender_read(it)));
-    let frozen = [
+    let golden = include_str!("../../../testdata/outcomes-v8.hex").trim();
+    assert_eq!(hex(&outcomes(false)), golden);
+    let golden = include_str!("../../../testdata/outcomes-v9.hex").trim();
+    assert_eq!(hex(&outcomes_of_amsterdam()), golden);
+    let current =
+        [outcomes(false), outcomes_of_amsterdam()].map(|sample| hex(&with_sender_read(sample)));
+    let golden = [
         include_str!("../../../testdata/outcomes-v10.hex").trim(),
         include_str!("../../../testdata/outcomes-v11.hex").trim(),
     ];
-    assert_eq!(current, frozen);
+    assert_eq!(current, golden);
 }
 
 #[test]

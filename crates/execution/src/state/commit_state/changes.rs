@@ -30,7 +30,7 @@ pub(super) struct Changes {
     /// Slots that were written more than once and may have their old value again: the position of
     /// the account and that of the slot in its list. May name a slot twice.
     pub(super) rewritten_slots: Vec<(u32, u32)>,
-    /// Codes that came with accounts.
+    /// Bytecode that the block's transactions deployed, by code hash.
     pub(super) codes: B256Map<Bytecode>,
     /// Accumulated tips, in wei, that are not yet added to the fee recipient's balance.
     pub(super) tips: U256,
@@ -46,7 +46,7 @@ pub(super) struct Changes {
 pub(super) struct Note {
     /// Whether the account must be compared with the parent state to compute the net change.
     pub(super) needs_parent: bool,
-    /// How many of its slots are indexed.
+    /// Number of the account's written slots that are in the hash index.
     indexed: u32,
 }
 
@@ -67,20 +67,20 @@ impl Changes {
         }
     }
 
-    /// Searches an account in the list.
+    /// Searches for an account in the list of changes.
     #[inline]
     pub(super) fn find(&self, address: &Address) -> Probe {
         let hash = self.address_hasher.hash_one(address);
         self.positions.find(hash, |position| self.accounts[position].address == *address)
     }
 
-    /// Whether the account itself was written, not only its slots.
+    /// Returns whether the account itself was written, not only its slots.
     #[inline]
     pub(super) fn is_written(&self, position: usize) -> bool {
         self.accounts[position].change != AccountChange::Unchanged
     }
 
-    /// The present account, if it was written.
+    /// Returns the account's current value, if the block has written it.
     #[inline]
     pub(super) fn account(&self, position: usize) -> Option<Option<Account>> {
         match self.accounts[position].change {
@@ -90,18 +90,18 @@ impl Changes {
         }
     }
 
-    /// The present value of a slot, if it was written or cleared. `found` is the result of
-    /// [`Self::find_slot`].
+    /// Returns a slot's current value, if the block has written or cleared it. `probe` is the
+    /// result of [`Self::find_slot`].
     #[inline]
-    pub(super) fn slot(&self, position: usize, found: Probe) -> Option<U256> {
+    pub(super) fn slot(&self, position: usize, probe: Probe) -> Option<U256> {
         let account = &self.accounts[position];
-        match found.position() {
-            Some(at) => Some(account.storage[at].value),
+        match probe.position() {
+            Some(slot_position) => Some(account.storage[slot_position].value),
             None => account.storage_wiped.then_some(U256::ZERO),
         }
     }
 
-    /// Whether the account's storage was cleared.
+    /// Returns whether the block has cleared the account's storage.
     pub(super) fn is_wiped(&self, address: &Address) -> bool {
         let position = self.find(address).position();
         position.is_some_and(|position| self.accounts[position].storage_wiped)
@@ -124,8 +124,8 @@ impl Changes {
         }
     }
 
-    /// Adds to a balance. `parent` is the account of the parent state, which is used only if the
-    /// account was not written before.
+    /// Adds `wei` to an account's balance. `parent` is the account of the parent state, which is
+    /// used only if the account was not written before.
     #[inline]
     pub(super) fn credit(&mut self, position: usize, parent: Option<Account>, wei: U256) {
         let change = &mut self.accounts[position].change;
@@ -154,18 +154,18 @@ impl Changes {
             self.wipe(position);
         }
         let account = &mut self.accounts[position];
-        let note = &mut self.notes[position];
+        let metadata = &mut self.notes[position];
         let is_written = account.change != AccountChange::Unchanged;
         match change {
             AccountChange::Unchanged => {}
             AccountChange::Deleted => {
-                note.needs_parent |= is_written;
+                metadata.needs_parent |= is_written;
                 account.change = AccountChange::Deleted;
             }
             // The code may be new.
-            AccountChange::Set(now) => {
-                note.needs_parent |= is_written || now.has_code();
-                account.change = AccountChange::Set(now);
+            AccountChange::Set(present) => {
+                metadata.needs_parent |= is_written || present.has_code();
+                account.change = AccountChange::Set(present);
             }
         }
     }
@@ -173,49 +173,49 @@ impl Changes {
     #[cold]
     fn wipe(&mut self, position: usize) {
         let account = &mut self.accounts[position];
-        let note = &mut self.notes[position];
+        let metadata = &mut self.notes[position];
         // The parent state may never have had the account.
-        note.needs_parent = true;
-        note.indexed = 0;
+        metadata.needs_parent = true;
+        metadata.indexed = 0;
         let storage = std::mem::take(&mut account.storage);
         self.undo.storage(position, storage, account.storage_wiped);
         account.storage_wiped = true;
     }
 
-    /// Writes a slot. `found` is the result of [`Self::find_slot`].
+    /// Writes a slot. `probe` is the result of [`Self::find_slot`].
     #[inline]
-    pub(super) fn write_slot(&mut self, position: usize, found: Probe, change: SlotChange) {
-        if let Some(at) = found.position() {
-            let value = &mut self.accounts[position].storage[at].value;
-            self.undo.slot(position, at, *value);
+    pub(super) fn write_slot(&mut self, position: usize, probe: Probe, change: SlotChange) {
+        if let Some(slot_position) = probe.position() {
+            let value = &mut self.accounts[position].storage[slot_position].value;
+            self.undo.slot(position, slot_position, *value);
             *value = change.value;
-            self.rewritten_slots.push((position as u32, at as u32));
+            self.rewritten_slots.push((position as u32, slot_position as u32));
             return;
         }
         let storage = &mut self.accounts[position].storage;
-        let at = storage.len();
-        if at == storage.capacity() {
+        let slot_position = storage.len();
+        if slot_position == storage.capacity() {
             grow(storage);
         }
         storage.push(change);
-        // Above this length, `found` comes from the index.
-        if at > SLOTS_UNINDEXED {
-            self.slot_positions.insert(found, at);
-            self.notes[position].indexed = at as u32 + 1;
+        // Above this length, `probe` comes from the index.
+        if slot_position > SLOTS_UNINDEXED {
+            self.slot_positions.insert(probe, slot_position);
+            self.notes[position].indexed = slot_position as u32 + 1;
         }
     }
 
-    /// The position of an account, which is added if it is not in the list.
+    /// Returns an account's position in the list of changes, adding it if necessary.
     pub(super) fn position(&mut self, address: &Address) -> usize {
-        let found = self.find(address);
-        found.position().unwrap_or_else(|| self.add(address, found))
+        let probe = self.find(address);
+        probe.position().unwrap_or_else(|| self.add(address, probe))
     }
 
     /// Adds an account that [`Self::find`] did not find.
     #[inline]
-    pub(super) fn add(&mut self, address: &Address, found: Probe) -> usize {
+    pub(super) fn add(&mut self, address: &Address, probe: Probe) -> usize {
         let position = self.accounts.len();
-        self.positions.insert(found, position);
+        self.positions.insert(probe, position);
         self.accounts.push(AccountDiff {
             address: *address,
             change: AccountChange::Unchanged,
@@ -226,14 +226,14 @@ impl Changes {
         position
     }
 
-    /// Searches a slot in the list of its account.
+    /// Searches for a slot among the written slots of the account at `position`.
     #[inline]
     pub(super) fn find_slot(&mut self, position: usize, slot: &U256) -> Probe {
         let storage = &self.accounts[position].storage;
         let len = storage.len();
         if len <= SLOTS_UNINDEXED {
-            let at = storage.iter().position(|change| change.slot == *slot);
-            return at.map(Probe::at).unwrap_or_default();
+            let slot_position = storage.iter().position(|change| change.slot == *slot);
+            return slot_position.map(Probe::at).unwrap_or_default();
         }
         if (self.notes[position].indexed as usize) < len {
             self.index_slots(position, len);
@@ -241,8 +241,10 @@ impl Changes {
         // The index may hold positions from before the storage was cleared, and hashes of other
         // accounts: compare the slot key itself.
         let storage = &self.accounts[position].storage;
-        let is_it = |at: usize| storage.get(at).is_some_and(|change| change.slot == *slot);
-        self.slot_positions.find(self.slot_hash(position, slot), is_it)
+        let is_match = |slot_position: usize| {
+            storage.get(slot_position).is_some_and(|change| change.slot == *slot)
+        };
+        self.slot_positions.find(self.slot_hash(position, slot), is_match)
     }
 
     #[cold]
@@ -251,9 +253,10 @@ impl Changes {
             // If one contract has many slots, most transactions call it.
             self.slot_positions = Index::with_capacity(self.accounts.capacity());
         }
-        for at in self.notes[position].indexed as usize..len {
-            let hash = self.slot_hash(position, &self.accounts[position].storage[at].slot);
-            self.slot_positions.add(hash, at);
+        for slot_position in self.notes[position].indexed as usize..len {
+            let hash =
+                self.slot_hash(position, &self.accounts[position].storage[slot_position].slot);
+            self.slot_positions.add(hash, slot_position);
         }
         self.notes[position].indexed = len as u32;
     }

@@ -1,4 +1,4 @@
-//! The block's state diff.
+//! Converts the committed changes into the block's state diff.
 
 use super::{CommitState, changes::Changes, parent_slot};
 use crate::{
@@ -10,7 +10,7 @@ use blockraft_primitives::{Account, AccountChange, AccountDiff, StateDiff, State
 use std::collections::BTreeMap;
 
 impl CommitState<'_> {
-    /// The net change of the block, sorted.
+    /// Returns the block's net state change, sorted.
     pub(crate) fn into_diff(self) -> Result<StateDiff, DatabaseError> {
         self.settle_tips(&mut self.changes.borrow_mut())?;
         let Self { reader, changes, code_cache, .. } = self;
@@ -42,11 +42,12 @@ fn remove_unchanged(
     // visited.
     rewritten_slots.sort_unstable_by(|a, b| b.cmp(a));
     rewritten_slots.dedup();
-    for (position, at) in rewritten_slots {
-        remove_unchanged_slot(&mut accounts[*position as usize], *at as usize, reader)?;
+    for (position, slot_position) in rewritten_slots {
+        remove_unchanged_slot(&mut accounts[*position as usize], *slot_position as usize, reader)?;
     }
     let mut new_codes = Vec::new();
-    for (account, _) in accounts.iter_mut().zip(notes).filter(|(_, note)| note.needs_parent) {
+    for (account, _) in accounts.iter_mut().zip(notes).filter(|(_, metadata)| metadata.needs_parent)
+    {
         new_codes.extend(compare(account, reader.account(account.address)?));
     }
     accounts.retain(|account| {
@@ -59,14 +60,16 @@ fn remove_unchanged(
 
 fn remove_unchanged_slot(
     AccountDiff { address, storage_wiped, storage, .. }: &mut AccountDiff,
-    at: usize,
+    slot_position: usize,
     reader: &dyn StateReader,
 ) -> Result<(), DatabaseError> {
     // In cleared storage every non-zero value is a change. The position may also predate the
     // clearing.
-    let Some(change) = storage.get(at).filter(|_| !*storage_wiped) else { return Ok(()) };
+    let Some(change) = storage.get(slot_position).filter(|_| !*storage_wiped) else {
+        return Ok(());
+    };
     if parent_slot(reader, *address, change.slot)? == change.value {
-        storage.swap_remove(at);
+        storage.swap_remove(slot_position);
     }
     Ok(())
 }
@@ -79,12 +82,12 @@ fn compare(account: &mut AccountDiff, parent: Option<Account>) -> Option<B256> {
         account.storage_wiped = parent.is_some();
     }
     match account.change {
-        AccountChange::Set(now) => {
-            if parent == Some(now) {
+        AccountChange::Set(present) => {
+            if parent == Some(present) {
                 account.change = AccountChange::Unchanged;
             }
-            let is_known = parent.is_some_and(|parent| parent.code_hash == now.code_hash);
-            (now.has_code() && !is_known).then_some(now.code_hash)
+            let is_known = parent.is_some_and(|parent| parent.code_hash == present.code_hash);
+            (present.has_code() && !is_known).then_some(present.code_hash)
         }
         AccountChange::Deleted if parent.is_none() => {
             account.change = AccountChange::Unchanged;

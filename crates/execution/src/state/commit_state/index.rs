@@ -1,7 +1,7 @@
 //! A hash table of positions in a list that only grows.
 
-/// Positions by hash, with open addressing. Entries are never removed; the caller compares the
-/// items themselves.
+/// An open-addressing hash table that maps the hash of an item to its position in a list. Entries
+/// are never removed; the caller compares the items themselves.
 #[derive(Debug)]
 pub(super) struct Index {
     /// Each cell has 32 bits of the hash and the position plus one; 0 is free.
@@ -9,24 +9,24 @@ pub(super) struct Index {
     len: usize,
 }
 
-/// The result of a search. An item that was not found can be inserted with it, without another
-/// search.
+/// The result of a search in the position index. An item that was not found can be inserted with
+/// it, without another search.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Probe {
     /// The cell's value, without a position if the item was not found.
     cell: u64,
-    /// The item's cell, or a free one.
+    /// Index of the item's cell, or of a free cell if the item was not found.
     at: usize,
 }
 
 impl Probe {
-    /// The result of a search without the index.
+    /// Returns the result of a linear search that found the item at `position`.
     #[inline]
     pub(super) fn at(position: usize) -> Self {
         Self { cell: encode(position), at: 0 }
     }
 
-    /// The position in the list, if the item was found.
+    /// Returns the item's position in the list, if it was found.
     #[inline]
     pub(super) fn position(self) -> Option<usize> {
         decode(self.cell)
@@ -46,7 +46,7 @@ fn encode(position: usize) -> u64 {
 /// Growth factor of the table. It is large because rehashing costs more than the memory.
 const GROWTH: usize = 4;
 
-/// Cells of the smallest table.
+/// Minimum number of cells in the hash table.
 const CELLS_MIN: usize = 16;
 
 impl Index {
@@ -60,29 +60,32 @@ impl Index {
         self.len == 0
     }
 
-    /// Searches the item with this hash for whose position `is_it` returns `true`.
+    /// Searches for an item with this hash. `is_match` tests whether the item at a position is the
+    /// wanted one.
     #[inline]
-    pub(super) fn find(&self, hash: u64, is_it: impl Fn(usize) -> bool) -> Probe {
-        let mut at = self.start(hash);
+    pub(super) fn find(&self, hash: u64, is_match: impl Fn(usize) -> bool) -> Probe {
+        let mut cell_index = self.start(hash);
         loop {
-            let cell = self.cells[at];
-            let Some(position) = decode(cell) else { return Probe { cell: hash >> 32 << 32, at } };
-            if cell >> 32 == hash >> 32 && is_it(position) {
-                return Probe { cell, at };
+            let cell = self.cells[cell_index];
+            let Some(position) = decode(cell) else {
+                return Probe { cell: hash >> 32 << 32, at: cell_index };
+            };
+            if cell >> 32 == hash >> 32 && is_match(position) {
+                return Probe { cell, at: cell_index };
             }
-            at = self.next(at);
+            cell_index = self.next(cell_index);
         }
     }
 
-    /// Inserts an item that `found` says is missing. Nothing may have been inserted since that
+    /// Inserts an item that `probe` did not find. Nothing may have been inserted since that
     /// search.
     #[inline]
-    pub(super) fn insert(&mut self, found: Probe, position: usize) {
-        let cell = found.cell | encode(position);
+    pub(super) fn insert(&mut self, probe: Probe, position: usize) {
+        let cell = probe.cell | encode(position);
         if self.is_full() {
             self.put(cell);
         } else {
-            self.cells[found.at] = cell;
+            self.cells[probe.at] = cell;
         }
         self.len += 1;
     }
@@ -97,11 +100,11 @@ impl Index {
         if self.is_full() {
             self.grow();
         }
-        let mut at = self.start(cell);
-        while self.cells[at] != 0 {
-            at = self.next(at);
+        let mut cell_index = self.start(cell);
+        while self.cells[cell_index] != 0 {
+            cell_index = self.next(cell_index);
         }
-        self.cells[at] = cell;
+        self.cells[cell_index] = cell;
     }
 
     #[inline]
@@ -125,8 +128,8 @@ impl Index {
     }
 
     #[inline]
-    fn next(&self, at: usize) -> usize {
-        (at + 1) & (self.cells.len() - 1)
+    fn next(&self, cell_index: usize) -> usize {
+        (cell_index + 1) & (self.cells.len() - 1)
     }
 }
 
@@ -140,18 +143,18 @@ mod tests {
         let mut index = Index::with_capacity(0);
         let mut items: Vec<u64> = Vec::new();
         for number in 0..500 {
-            let found = index.find(hash(number), |at| items[at] == number);
-            assert_eq!(found.position(), None);
+            let probe = index.find(hash(number), |at| items[at] == number);
+            assert_eq!(probe.position(), None);
             if number % 3 == 0 {
                 index.add(hash(number), items.len());
             } else {
-                index.insert(found, items.len());
+                index.insert(probe, items.len());
             }
             items.push(number);
         }
         for number in 0..500 {
-            let found = index.find(hash(number), |at| items[at] == number);
-            assert_eq!(found.position(), Some(number as usize));
+            let probe = index.find(hash(number), |at| items[at] == number);
+            assert_eq!(probe.position(), Some(number as usize));
         }
     }
 }

@@ -26,7 +26,8 @@ fn account(nonce: u64, balance: u64) -> Account {
     Account { nonce, balance: U256::from(balance), ..Default::default() }
 }
 
-/// Alice has nonce 1, 100 wei, and `n` in each slot `n` below 30; Bob does not exist.
+/// Returns a parent state in which Alice has nonce 1, 100 wei, and `n` in each slot `n` below 30;
+/// Bob does not exist.
 fn parent() -> MemoryState {
     let mut state = MemoryState::default();
     state.accounts.insert(ALICE, account(1, 100));
@@ -99,7 +100,7 @@ fn commit_stale(state: &TestState<'_>, writes: Writes) {
     assert!(!state.commit(&outcome.rwset).unwrap());
 }
 
-/// The net change of these writes.
+/// Commits the writes in order and returns the net state change.
 fn diff(writes: impl IntoIterator<Item = Writes>) -> StateDiff {
     let parent = parent();
     let state = commit_state(&parent);

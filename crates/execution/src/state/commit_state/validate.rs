@@ -43,10 +43,10 @@ impl CommitState<'_> {
         mut records: Records<'_>,
     ) -> Result<bool, DatabaseError> {
         while let Some(account) = records.account() {
-            let found = changes.find(account.address());
-            let is_valid = match found.position() {
+            let probe = changes.find(account.address());
+            let is_valid = match probe.position() {
                 Some(position) => self.commit_known(changes, position, &account, &mut records)?,
-                None => self.commit_new(changes, found, &account, &mut records)?,
+                None => self.commit_new(changes, probe, &account, &mut records)?,
             };
             if !is_valid {
                 return Ok(false);
@@ -60,7 +60,7 @@ impl CommitState<'_> {
     fn commit_new(
         &self,
         changes: &mut Changes,
-        found: Probe,
+        probe: Probe,
         account: &TouchedAccount<'_>,
         records: &mut Records<'_>,
     ) -> Result<bool, DatabaseError> {
@@ -69,7 +69,7 @@ impl CommitState<'_> {
         }
         let mut position = None;
         if account.is_changed() {
-            let added = changes.add(account.address(), found);
+            let added = changes.add(account.address(), probe);
             self.apply_account(changes, added, account, true)?;
             position = Some(added);
         }
@@ -78,7 +78,9 @@ impl CommitState<'_> {
             if !self.is_slot_valid(account.address(), &slot, written)? {
                 return Ok(false);
             }
-            if let (Some(position), Some(value)) = (position, slot.now()) {
+            if let Some(position) = position
+                && let Some(value) = slot.now()
+            {
                 changes.accounts[position].storage.push(SlotChange { slot: slot.slot(), value });
             }
         }
@@ -106,14 +108,14 @@ impl CommitState<'_> {
             self.apply_account(changes, position, account, is_from_parent)?;
         }
         while let Some(slot) = records.slot() {
-            let found = changes.find_slot(position, &slot.slot());
-            let written = changes.slot(position, found);
+            let probe = changes.find_slot(position, &slot.slot());
+            let written = changes.slot(position, probe);
             if !self.is_slot_valid(account.address(), &slot, written)? {
                 return Ok(false);
             }
             if let Some(value) = slot.now() {
                 let change = SlotChange { slot: slot.slot(), value };
-                changes.write_slot(position, found, change);
+                changes.write_slot(position, probe, change);
             }
         }
         Ok(true)
@@ -182,21 +184,25 @@ impl CommitState<'_> {
         let Some(read) = touched.read() else { return Ok(true) };
         let mut account = || self.account_now(changes, read.address()).map(|(account, _)| account);
         Ok(match read {
-            Read::Account(_, was) => account()? == was,
+            Read::Account(_, read_value) => account()? == read_value,
             Read::Sender(_, seen, upfront_cost) => account()?.is_some_and(|account: Account| {
                 account.nonce == seen.nonce
                     && account.code_hash == seen.code_hash
                     && account.balance >= upfront_cost
             }),
-            Read::Shape(_, code_hash, at_least) => account()?.is_some_and(|account: Account| {
-                account.code_hash == code_hash && account.balance >= at_least && !account.is_empty()
+            Read::Shape(_, code_hash, balance_min) => account()?.is_some_and(|account: Account| {
+                account.code_hash == code_hash
+                    && account.balance >= balance_min
+                    && !account.is_empty()
             }),
-            Read::Codeless(_, was) => {
-                let existed = was.is_some_and(|was| !was.is_empty());
-                let now = account()?.filter(|account| !account.is_empty());
-                now.map_or(!existed, |now| !now.has_code())
+            Read::Codeless(_, read_value) => {
+                let existed = read_value.is_some_and(|read_value| !read_value.is_empty());
+                let present = account()?.filter(|account| !account.is_empty());
+                present.map_or(!existed, |present| !present.has_code())
             }
-            Read::HasStorage(address, was) => self.has_storage_now(changes, address)? == was,
+            Read::HasStorage(address, read_value) => {
+                self.has_storage_now(changes, address)? == read_value
+            }
             Read::Slot(..) => unreachable!("slots have records of their own"),
         })
     }

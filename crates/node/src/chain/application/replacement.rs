@@ -11,31 +11,32 @@ use blockraft_primitives::{LogEntry, StateReader, Transaction};
 use blockraft_raft::logged_entries;
 use blockraft_storage::{StorageError, Store, transfer::Staged};
 
-/// A verified state that is to replace this member's.
+/// A verified state, pulled from another member, that is to replace the local state.
 #[derive(Debug)]
 pub(crate) struct Replacement {
     pub(crate) staged: Staged,
-    /// A head of this member that the cluster is known to have had.
+    /// The hash of a local head block that is known to have been on the cluster's chain.
     pub(crate) confirmed_head: Option<B256>,
     /// Whether a log entry may unwind blocks of this member's chain.
     pub(crate) can_unwind: bool,
 }
 
-/// The transactions that a member's pool and log lose in a transfer.
+/// The transactions that a member's pool and log lose in a state transfer.
 #[derive(Debug, Default)]
 struct DiscardedTransactions {
-    /// Those whose entries the pulled state is proven to have applied.
+    /// Transactions whose log entries the pulled state is proven to have applied.
     proven: Vec<Transaction>,
     unproven: Vec<Transaction>,
 }
 
 impl Replacement {
-    /// Returns the reason why the installation would retire the database of `own`, if it would.
+    /// Returns why installing this state would retire the `local` database, or `None` if it would
+    /// not.
     pub(crate) fn retirement_cause(
         &self,
-        own: &Store,
+        local: &Store,
     ) -> Result<Option<RetirementCause>, StorageError> {
-        Ok(self.compare(own)?.retirement_cause())
+        Ok(self.compare(local)?.retirement_cause())
     }
 
     /// Saves the transactions that the installation would lose, and returns the state to install.
@@ -70,34 +71,35 @@ impl Replacement {
         })
     }
 
-    fn compare(&self, own: &Store) -> Result<PulledComparison, StorageError> {
+    fn compare(&self, local: &Store) -> Result<PulledComparison, StorageError> {
         let pulled = self.staged.store();
-        let head = if self.confirmed_head == Some(own.shared_head().hash()) {
+        let head = if self.confirmed_head == Some(local.shared_head().hash()) {
             HeadStatus::Continued
         } else {
-            head_status(own, pulled)?
+            head_status(local, pulled)?
         };
-        // The chain may have become one that unwinds while this member was away.
-        let later = pulled.settings();
-        let can_unwind =
-            self.can_unwind || later.is_for_development() || !later.record().source.is_unrecorded();
-        let settings = own.settings();
+        // The chain may have become one that unwinds while this member was offline.
+        let pulled_settings = pulled.settings();
+        let can_unwind = self.can_unwind
+            || pulled_settings.is_for_development()
+            || !pulled_settings.record().source.is_unrecorded();
+        let settings = local.settings();
         let leaderships = &settings.record().leaderships;
         Ok(PulledComparison {
             continuity: self
-                .continuity_with(AppliedLog { leaderships, position: own.applied().position }),
+                .continuity_with(AppliedLog { leaderships, position: local.applied().position }),
             head,
             can_unwind,
-            lacks_history: self.staged.lacks_history_of(own)?,
+            lacks_history: self.staged.lacks_history_of(local)?,
         })
     }
 
     /// Returns the transactions of the unapplied entries that the pulled state skips.
-    fn log_tail(&self, own: &Store) -> DiscardedTransactions {
-        let first = own.applied_index().map_or(0, |index| index + 1);
+    fn log_tail(&self, local: &Store) -> DiscardedTransactions {
+        let first = local.applied_index().map_or(0, |index| index + 1);
         let last = self.staged.store().applied_index().unwrap_or(0);
-        let log = own.raft_log();
-        let mut leaderships = own.settings().record().leaderships.clone();
+        let log = local.raft_log();
+        let mut leaderships = local.settings().record().leaderships.clone();
         let mut discarded = DiscardedTransactions::default();
         for (position, entry) in logged_entries(&log, first..=last) {
             if let LogEntry::Leadership { id } = entry {
@@ -109,10 +111,10 @@ impl Replacement {
         discarded
     }
 
-    fn continuity_with(&self, own: AppliedLog<'_>) -> Continuity {
+    fn continuity_with(&self, local: AppliedLog<'_>) -> Continuity {
         let settings = self.staged.store().settings();
         let position = self.staged.store().applied().position;
-        AppliedLog { leaderships: &settings.record().leaderships, position }.continuity_with(own)
+        AppliedLog { leaderships: &settings.record().leaderships, position }.continuity_with(local)
     }
 }
 
@@ -165,16 +167,16 @@ mod tests {
     #[test]
     fn proven_transaction_is_saved_only_if_its_nonce_is_free() {
         // By nonce: in a pruned block, in a stored block, pooled, replaced in the pool, and absent.
-        let own = [0, 1, 2, 3, 4].map(|nonce| transaction(nonce, 1));
-        let pool = [own[2].clone(), transaction(3, 2)];
+        let local = [0, 1, 2, 3, 4].map(|nonce| transaction(nonce, 1));
+        let pool = [local[2].clone(), transaction(3, 2)];
         for (continuity, expected) in [
             (Continuity::Proven, &[4][..]),
             (Continuity::Unknown, &[0, 3, 4]),
             (Continuity::Broken, &[0, 3, 4]),
         ] {
             let mut discarded = DiscardedTransactions::default();
-            discarded.add(continuity, own.clone());
-            let missing = discarded.missing_in(&pool, |_| 2, |hash| hash == own[1].tx_hash());
+            discarded.add(continuity, local.clone());
+            let missing = discarded.missing_in(&pool, |_| 2, |hash| hash == local[1].tx_hash());
             let nonces: Vec<u64> = missing.iter().map(|tx| tx.nonce()).collect();
             assert_eq!(nonces, expected, "{continuity:?}");
         }

@@ -16,16 +16,16 @@ pub(super) const GAS_LIMIT_MAX: u64 = 1 << 25;
 /// How a trial run reads slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Pass {
-    /// Takes every slot for zero without waiting for the disk, so that all of them can be read at
-    /// once afterwards.
+    /// Assumes that every slot is zero without waiting for the disk, so that all of them can be
+    /// read at once afterwards.
     Guess,
     /// Reads the stored values, which finds the slots that depend on other slots.
     Read,
 }
 
-/// Runs a call on the head's state. Returns the jobs that follow from the run, and the gas to
+/// Runs a call on the head's state. Returns the follow-up jobs, and the gas to
 /// charge for the call's runs, which is zero until the last one.
-pub(super) fn run(store: &Store, tx: &Transaction, pass: Pass) -> (Vec<Job>, u64) {
+pub(super) fn run(store: &Store, tx: &Transaction, mode: Pass) -> (Vec<Job>, u64) {
     let head = store.head();
     let settings = store.settings();
     // A fork has its own trial runs, which fetch from the other chain.
@@ -42,7 +42,7 @@ pub(super) fn run(store: &Store, tx: &Transaction, pass: Pass) -> (Vec<Job>, u64
         ..BlockAttributes::default()
     };
     let header = next_header(settings.spec(), &head, &attributes);
-    let state = TrialState { view, tx, guessed: (pass == Pass::Guess).then(Mutex::default) };
+    let state = TrialState { view, tx, guessed: (mode == Pass::Guess).then(Mutex::default) };
     let Ok((receipt, diff)) = execute_transaction(settings.spec(), &state, &header, tx) else {
         return (Vec::new(), tx.gas_limit());
     };
@@ -62,11 +62,11 @@ pub(super) fn run(store: &Store, tx: &Transaction, pass: Pass) -> (Vec<Job>, u64
     }
 }
 
-/// The head's state, in which a call is its sender's next transaction.
+/// The head's state for a trial run, with the sender's nonce set to that of the call.
 struct TrialState<'a> {
     view: StateView,
     tx: &'a Transaction,
-    /// The reads of the slots that were guessed; `None` if slots are read.
+    /// A read job for each slot that was assumed to be zero; `None` if stored slots are read.
     guessed: Option<Mutex<Vec<Job>>>,
 }
 
@@ -80,8 +80,8 @@ impl StateReader for TrialState<'_> {
     }
 
     fn storage(&self, address: Address, slot: U256) -> Result<U256, StateError> {
-        let Some(guessed) = &self.guessed else { return self.view.storage(address, slot) };
-        guessed.lock().push(Job::Read((address, Some(slot))));
+        let Some(deferred_reads) = &self.guessed else { return self.view.storage(address, slot) };
+        deferred_reads.lock().push(Job::Read((address, Some(slot))));
         Ok(U256::ZERO)
     }
 

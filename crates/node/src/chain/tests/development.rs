@@ -1,5 +1,5 @@
-//! Random commands of test suites, on two members: both do the same with them, and every block has
-//! the root of a from-scratch trie.
+//! Applies random development commands on two members. Both must get the same results, and every
+//! block must have the root of a from-scratch trie.
 
 use super::{DEPLOYER, INIT, RUNTIME, World, open, root_from_scratch};
 use crate::chain::Chain;
@@ -15,7 +15,7 @@ use std::{path::Path, sync::Arc};
 
 const STEP_COUNT: usize = 400;
 
-/// A leader, which is the world, and a follower.
+/// A leader, driven by the test harness, and a follower that applies the same entries.
 struct Cluster {
     world: World,
     follower: Arc<Chain>,
@@ -26,15 +26,11 @@ struct Cluster {
 }
 
 impl Cluster {
-    fn new(path: &Path, forks: &[(&str, u64)], seed: u64) -> Self {
+    fn new(path: &Path, hardforks: &[(&str, u64)], seed: u64) -> Self {
         println!("seed {seed}");
-        let world = World::new(&path.join("leader"), forks, seed);
-        let follower = World::new(&path.join("follower"), forks, seed).chain;
-        let snapshots = 0;
-        let blocks = 0;
-        let refused_blocks = 0;
-        let reverts = 0;
-        Self { world, follower, snapshots, blocks, refused_blocks, reverts }
+        let world = World::new(&path.join("leader"), hardforks, seed);
+        let follower = World::new(&path.join("follower"), hardforks, seed).chain;
+        Self { world, follower, snapshots: 0, blocks: 0, refused_blocks: 0, reverts: 0 }
     }
 
     fn agree_on_development(&mut self) {
@@ -49,8 +45,8 @@ impl Cluster {
     fn apply(&mut self, entry: &[u8]) -> EntryResult {
         let position = self.world.next_position();
         let outcome = self.world.chain.apply(position, entry).unwrap();
-        let same = self.follower.apply(position, entry).unwrap();
-        assert_eq!(format!("{outcome:?}"), format!("{same:?}"));
+        let follower_outcome = self.follower.apply(position, entry).unwrap();
+        assert_eq!(format!("{outcome:?}"), format!("{follower_outcome:?}"));
         outcome
     }
 
@@ -66,7 +62,8 @@ impl Cluster {
     fn admit(&mut self) {
         let world = &mut self.world;
         {
-            let (head, pool) = (world.chain.store.head(), world.chain.pool.read());
+            let head = world.chain.store.head();
+            let pool = world.chain.pool.read();
             let view = world.chain.store.view(head.number).unwrap();
             for (key, nonce) in world.keys.iter().zip(&mut world.nonces) {
                 let address = key.address();
@@ -79,7 +76,8 @@ impl Cluster {
         self.apply(&AdmitBatch { transactions }.encode_entry());
     }
 
-    /// Makes a block. Now and then a client is quicker, and it does not count.
+    /// Builds and applies a block. Occasionally a state edit is applied first, so that the block is
+    /// rejected.
     fn mine(&mut self) {
         let proposal = self.world.build();
         let is_late = self.world.rng.random_range(0..6) == 0;
@@ -95,7 +93,7 @@ impl Cluster {
         }
     }
 
-    /// All state comes from disk here.
+    /// Asserts that both members have the same head, and that their state on disk has its root.
     fn check(&self) {
         let head = self.world.chain.store.head();
         assert_eq!(self.follower.store.head(), head);
@@ -187,12 +185,12 @@ impl Cluster {
 
 #[test]
 fn members_have_the_same_state_after_any_sequence_of_dev_rpc_calls() {
-    for (seed, forks) in [
+    for (seed, hardforks) in [
         (31, &[("shanghai", 0)][..]),
         (32, &[("shanghai", 0), ("cancun", 0), ("prague", 0), ("osaka", 0)]),
     ] {
         let dir = tempfile::tempdir().unwrap();
-        let mut cluster = Cluster::new(dir.path(), forks, seed);
+        let mut cluster = Cluster::new(dir.path(), hardforks, seed);
         cluster.agree_on_development();
         for _ in 0..STEP_COUNT {
             cluster.step();

@@ -1,4 +1,4 @@
-//! Blocks that would be too long for the other members, or for clients.
+//! Blocks that are truncated by the limits on entry size, receipt size and execution time.
 
 use super::*;
 use crate::{

@@ -8,13 +8,14 @@ use std::collections::BTreeMap;
 
 #[test]
 fn a_witness_suffices_to_execute_its_block_and_to_compute_the_root() {
-    for (seed, crowd, trie_memory_bytes) in
+    for (seed, recipient_count, trie_memory_bytes) in
         [(1, 0, usize::MAX), (2, 200, usize::MAX), (3, 8_000, 1)]
     {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("data");
-        let forks = [("shanghai", 0)];
-        let mut world = World::with_crowd(&path, &forks, seed, crowd, trie_memory_bytes);
+        let hardforks = [("shanghai", 0)];
+        let mut world =
+            World::with_crowd(&path, &hardforks, seed, recipient_count, trie_memory_bytes);
         let chain = world.chain.clone();
         for number in 1..=60 {
             world.admit_some();

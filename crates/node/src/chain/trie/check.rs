@@ -31,18 +31,18 @@ impl HeadTrie {
     /// Rebuilds a partition's records from the flat state, unless they are intact. Returns whether
     /// it did.
     pub(crate) fn repair_table(&self, prefix: u8) -> Result<bool, NodeError> {
-        let disk = self.store.trie();
-        let table = disk.lock();
-        if disk.is_intact(prefix)? {
+        let trie_store = self.store.trie();
+        let table = trie_store.lock();
+        if trie_store.is_intact(prefix)? {
             return Ok(false);
         }
         // No written flush is newer than this block, so the head trie's stubs will find their
         // records again.
         let number = self.store.persisted_head();
         let hash = self.store.header(number)?.ok_or(StateError::UnknownBlock(number))?.hash();
-        let source = StoredSource::flat(&disk, number);
+        let source = StoredSource::flat(&trie_store, number);
         let writer = RecordWriter::new(&table);
-        let load = || source.load_and_write((prefix, hash), &MemoryBudget::new(0), &writer);
+        let load = || source.load_and_write(prefix, hash, &MemoryBudget::new(0), &writer);
         self.on_scrub_thread(load)??;
         writer.finish()?;
         Ok(true)
@@ -51,9 +51,9 @@ impl HeadTrie {
     /// Removes the marker of a partition whose flat state is damaged: the next start reads all of
     /// it, and so finds the damage.
     pub(crate) fn distrust(&self, prefix: u8) -> Result<(), NodeError> {
-        let disk = self.store.trie();
+        let trie_store = self.store.trie();
         let prefix = vec![prefix >> 4, prefix & 0x0f];
-        let table = disk.lock();
+        let table = trie_store.lock();
         let records = vec![(prefix.clone(), None)];
         table.write(&[TrieWrite { prefix, records, kind: TrieWriteKind::Partial }])?;
         Ok(table.sync()?)

@@ -6,9 +6,10 @@
 //! reverted before the trie is used for anything else.
 
 use super::{
+    lazy_thread_pool::LazyPool,
     maintenance::TrieMaintenance,
     open::open,
-    past::{LazyPool, PastTries},
+    past::PastTries,
     undo::{removes_unnamed_storage, values_at},
 };
 use crate::error::NodeError;
@@ -24,7 +25,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use rayon::ThreadPool;
 use std::{collections::VecDeque, sync::Arc};
 
-/// The state trie of this node.
+/// This node's state trie at the head, with the changes of its unapplied blocks on top.
 #[derive(Debug)]
 pub(crate) struct HeadTrie {
     pub(crate) store: Store,
@@ -45,7 +46,7 @@ pub(crate) struct HeadTrie {
 #[derive(Debug)]
 pub(crate) struct TrieSlot {
     content: SlotContent,
-    /// Changes in the trie on top of the head, in order.
+    /// The diffs of the unapplied blocks that the trie holds on top of the head, oldest first.
     ahead: VecDeque<PendingChanges>,
     maintenance: TrieMaintenance,
     /// Number of consecutive blocks after which flushing or eviction was postponed because the trie
@@ -76,7 +77,7 @@ const UNWOUND_KEY_BYTES: usize = 2048;
 /// Number of keys that may always be unwound in the trie, regardless of the memory limit.
 const UNWOUND_KEY_COUNT_MIN: usize = 10_000;
 
-/// One block's changes on top of the head.
+/// The state diff of a block that is in the trie but not yet applied to the store.
 #[derive(Debug)]
 struct PendingChanges {
     hash: B256,
@@ -84,8 +85,8 @@ struct PendingChanges {
 }
 
 impl TrieSlot {
-    /// Creates the slot of a trie that stands at the head.
-    fn new((trie, maintenance): (StateTrie, TrieMaintenance)) -> Self {
+    /// Wraps a trie that holds the head's state.
+    fn new(trie: StateTrie, maintenance: TrieMaintenance) -> Self {
         Self {
             content: SlotContent::Trie(trie),
             ahead: VecDeque::new(),
@@ -131,24 +132,24 @@ impl TrieSlot {
         self.ahead.push_back(PendingChanges { hash, diff });
     }
 
-    /// How many of `blocks` are in the trie, from the first one on.
+    /// Returns how many leading `blocks` the trie already holds.
     fn common_prefix_len(&self, blocks: &[Arc<UnappliedBlock>]) -> usize {
-        let same = |(ahead, block): &(&PendingChanges, &Arc<UnappliedBlock>)| {
-            ahead.hash == block.header.hash()
+        let same = |(unapplied, block): &(&PendingChanges, &Arc<UnappliedBlock>)| {
+            unapplied.hash == block.header.hash()
         };
         self.ahead.iter().zip(blocks).take_while(same).count()
     }
 }
 
 /// Exclusive use of the trie, which holds the state after some unapplied blocks. Dropping the lease
-/// returns the trie to its slot.
+/// returns the trie to its [`TrieSlot`].
 pub(crate) struct TrieLease<'a> {
     head: &'a HeadTrie,
     trie: StateTrie,
     /// Changes written since the lease began.
     written: Option<PendingChanges>,
-    /// Whether the trie's content matches the slot's bookkeeping. If not, the trie is discarded
-    /// when the lease ends.
+    /// Whether the trie's content matches the bookkeeping of its [`TrieSlot`]. If not, the trie is
+    /// discarded when the lease ends.
     is_consistent: bool,
 }
 
@@ -175,9 +176,9 @@ impl TrieLease<'_> {
 
 impl Drop for TrieLease<'_> {
     fn drop(&mut self) {
-        let mut slot = self.head.slot.lock();
-        slot.ahead.extend(self.written.take());
-        slot.content = if self.is_consistent {
+        let mut cell = self.head.slot.lock();
+        cell.ahead.extend(self.written.take());
+        cell.content = if self.is_consistent {
             SlotContent::Trie(std::mem::take(&mut self.trie))
         } else {
             SlotContent::Unknown
@@ -200,27 +201,34 @@ impl HeadTrie {
         workers: Arc<ThreadPool>,
         memory_bytes_max: usize,
     ) -> Result<Self, NodeError> {
-        let slot = Mutex::new(TrieSlot::new(open(&store, memory_bytes_max)?));
-        let (returned, past, scrub_pool) = Default::default();
-        Ok(Self { store, workers, memory_bytes_max, slot, returned, past, scrub_pool })
+        let (trie, maintenance) = open(&store, memory_bytes_max)?;
+        Ok(Self {
+            store,
+            workers,
+            memory_bytes_max,
+            slot: Mutex::new(TrieSlot::new(trie, maintenance)),
+            returned: Condvar::new(),
+            past: PastTries::default(),
+            scrub_pool: LazyPool::default(),
+        })
     }
 
-    /// Locks the slot, waiting for any lease to end. The store's head does not change while the
+    /// Locks the trie, waiting for any lease to end. The store's head does not change while the
     /// lock is held.
     pub(crate) fn lock(&self) -> MutexGuard<'_, TrieSlot> {
-        let mut slot = self.slot.lock();
-        self.wait(&mut slot);
-        slot
+        let mut cell = self.slot.lock();
+        self.wait(&mut cell);
+        cell
     }
 
     /// Returns whether [`Self::lock`] would return at once.
     pub(crate) fn is_idle(&self) -> bool {
-        self.slot.try_lock().is_some_and(|slot| !matches!(slot.content, SlotContent::Leased(_)))
+        self.slot.try_lock().is_some_and(|cell| !matches!(cell.content, SlotContent::Leased(_)))
     }
 
-    fn wait(&self, slot: &mut MutexGuard<'_, TrieSlot>) {
-        while matches!(slot.content, SlotContent::Leased(_)) {
-            self.returned.wait(slot);
+    fn wait(&self, cell: &mut MutexGuard<'_, TrieSlot>) {
+        while matches!(cell.content, SlotContent::Leased(_)) {
+            self.returned.wait(cell);
         }
     }
 
@@ -231,41 +239,41 @@ impl HeadTrie {
         &self,
         block: TrieUpdate<'_>,
     ) -> Result<MutexGuard<'_, TrieSlot>, NodeError> {
-        let mut slot = self.slot.lock();
-        if slot.ahead.pop_front_if(|ahead| ahead.hash == block.hash).is_some() {
-            return Ok(slot);
+        let mut cell = self.slot.lock();
+        if cell.ahead.pop_front_if(|unapplied| unapplied.hash == block.hash).is_some() {
+            return Ok(cell);
         }
-        self.wait(&mut slot);
-        match self.push_and_verify(&mut slot, &block) {
-            Err(NodeError::WrongRoot { .. }) => self.apply_again(&mut slot, &block)?,
+        self.wait(&mut cell);
+        match self.push_and_verify(&mut cell, &block) {
+            Err(NodeError::WrongRoot { .. }) => self.apply_again(&mut cell, &block)?,
             applied => applied?,
         }
-        Ok(slot)
+        Ok(cell)
     }
 
     /// Reopens the trie and applies the block again, to determine whether a wrong root is this
     /// node's fault or the block's. Opening verifies the parent's root, so an error that names the
     /// block is the block's fault. The trie then stays at the parent.
-    fn apply_again(&self, slot: &mut TrieSlot, block: &TrieUpdate<'_>) -> Result<(), NodeError> {
-        self.reopen(slot)?;
-        let applied = self.push_and_verify(slot, block);
+    fn apply_again(&self, cell: &mut TrieSlot, block: &TrieUpdate<'_>) -> Result<(), NodeError> {
+        self.reopen(cell)?;
+        let applied = self.push_and_verify(cell, block);
         match &applied {
             Ok(()) => tracing::warn!(
                 number = block.header.number,
                 "reloaded the damaged in-memory state trie from disk; check this machine's memory if this recurs"
             ),
-            Err(_) => self.reopen(slot)?,
+            Err(_) => self.reopen(cell)?,
         }
         applied
     }
 
     fn push_and_verify(
         &self,
-        slot: &mut TrieSlot,
+        cell: &mut TrieSlot,
         block: &TrieUpdate<'_>,
     ) -> Result<(), NodeError> {
-        self.revert_pending(slot)?;
-        let trie = slot.trie()?;
+        self.revert_pending(cell)?;
+        let trie = cell.trie()?;
         trie.push(block.diff)?;
         let number = block.header.number;
         let got = trie.root();
@@ -275,32 +283,32 @@ impl HeadTrie {
 
     /// Performs maintenance between blocks: flushes records and evicts nodes.
     pub(crate) fn after_block(&self) -> Result<(), NodeError> {
-        let mut slot = self.slot.lock();
-        let leased = matches!(slot.content, SlotContent::Leased(_));
-        if !slot.is_maintenance_due(self.store.head_number()) {
+        let mut cell = self.slot.lock();
+        let leased = matches!(cell.content, SlotContent::Leased(_));
+        if !cell.is_maintenance_due(self.store.head_number()) {
             return Ok(());
         }
-        if leased && slot.postponed_count < POSTPONED_COUNT_MAX {
-            slot.postponed_count += 1;
+        if leased && cell.postponed_count < POSTPONED_COUNT_MAX {
+            cell.postponed_count += 1;
             return Ok(());
         }
-        slot.postponed_count = 0;
-        self.wait(&mut slot);
-        self.run_maintenance(&mut slot)
+        cell.postponed_count = 0;
+        self.wait(&mut cell);
+        self.run_maintenance(&mut cell)
     }
 
     /// Runs the flushes and evictions that are due.
-    pub(super) fn run_maintenance(&self, slot: &mut TrieSlot) -> Result<(), NodeError> {
-        let block = self.last_block(slot);
-        let (trie, maintenance) = slot.trie_and_maintenance()?;
+    pub(super) fn run_maintenance(&self, cell: &mut TrieSlot) -> Result<(), NodeError> {
+        let block = self.last_block(cell);
+        let (trie, maintenance) = cell.trie_and_maintenance()?;
         maintenance.run(trie, &self.store, block)
     }
 
-    /// Number and hash of the last block in the trie.
-    fn last_block(&self, slot: &TrieSlot) -> (u64, B256) {
+    /// Returns the number and hash of the last block in the trie.
+    fn last_block(&self, cell: &TrieSlot) -> (u64, B256) {
         let head = self.store.head();
-        let hash = slot.ahead.back().map_or_else(|| head.hash(), |ahead| ahead.hash);
-        (head.number + slot.ahead.len() as u64, hash)
+        let hash = cell.ahead.back().map_or_else(|| head.hash(), |unapplied| unapplied.hash);
+        (head.number + cell.ahead.len() as u64, hash)
     }
 
     /// Leases the trie with the state after `parent`. `blocks` are the unapplied blocks that lead
@@ -310,20 +318,20 @@ impl HeadTrie {
         blocks: &[Arc<UnappliedBlock>],
         parent: B256,
     ) -> Result<TrieLease<'_>, NodeError> {
-        let mut slot = self.lock();
+        let mut cell = self.lock();
         let blocks = above_head(blocks, &self.store.head(), parent)?;
-        let common = slot.common_prefix_len(blocks);
-        self.revert_to(&mut slot, common)?;
-        // `ahead` is empty if the trie had to be reopened.
-        let missing = &blocks[slot.ahead.len()..];
-        let leased = SlotContent::Leased(slot.trie()?.touched_keys());
-        let SlotContent::Trie(trie) = std::mem::replace(&mut slot.content, leased) else {
+        let common = cell.common_prefix_len(blocks);
+        self.revert_to(&mut cell, common)?;
+        // The trie holds no unapplied blocks if it had to be reopened.
+        let missing = &blocks[cell.ahead.len()..];
+        let leased = SlotContent::Leased(cell.trie()?.touched_keys());
+        let SlotContent::Trie(trie) = std::mem::replace(&mut cell.content, leased) else {
             unreachable!("it was just there")
         };
         for block in missing {
-            slot.note_ahead(block.header.hash(), block.diff.clone());
+            cell.note_ahead(block.header.hash(), block.diff.clone());
         }
-        drop(slot);
+        drop(cell);
         let mut lease = TrieLease { head: self, trie, written: None, is_consistent: false };
         for block in missing {
             self.workers.install(|| lease.trie.push(&block.diff))?;
@@ -335,65 +343,66 @@ impl HeadTrie {
     /// Returns the number and hash of the trie's last block, and the roots of all subtries. That
     /// block is the head, or one of this node's blocks that may never be committed.
     pub(crate) fn subtrie_roots(&self) -> Result<(u64, B256, Vec<SubtrieRoot>), NodeError> {
-        let mut slot = self.lock();
-        let (number, hash) = self.last_block(&slot);
-        Ok((number, hash, slot.trie()?.subtrie_roots()))
+        let mut cell = self.lock();
+        let (number, hash) = self.last_block(&cell);
+        Ok((number, hash, cell.trie()?.subtrie_roots()))
     }
 
     /// Persists all applied blocks and reloads the trie from disk.
-    pub(crate) fn reopen(&self, slot: &mut TrieSlot) -> Result<(), NodeError> {
+    pub(crate) fn reopen(&self, cell: &mut TrieSlot) -> Result<(), NodeError> {
         // Free the old trie before loading the new one.
-        slot.invalidate();
+        cell.invalidate();
         self.past.clear();
         while self.store.backlog().blocks > 0 {
             self.store.persist()?;
         }
         metrics::counter!("blockraft_trie_reopens_total").increment(1);
-        let opened = self.workers.install(|| open(&self.store, self.memory_bytes_max))?;
-        *slot = TrieSlot::new(opened);
+        let (trie, maintenance) =
+            self.workers.install(|| open(&self.store, self.memory_bytes_max))?;
+        *cell = TrieSlot::new(trie, maintenance);
         Ok(())
     }
 
     /// Unwinds the trie to an earlier block. This must precede the store's unwind, while stubs
     /// still match the flat state. Returns `false` if too much has changed; the trie must then be
     /// reopened after the store's unwind.
-    pub(crate) fn unwind(&self, slot: &mut TrieSlot, target: &Header) -> Result<bool, NodeError> {
-        self.revert_pending(slot)?;
+    pub(crate) fn unwind(&self, cell: &mut TrieSlot, target: &Header) -> Result<bool, NodeError> {
+        self.revert_pending(cell)?;
         if target.number == self.store.head_number() {
             return Ok(true);
         }
         let within_limit = self.memory_bytes_max / UNWOUND_KEY_BYTES;
         let key_count_max = within_limit.clamp(UNWOUND_KEY_COUNT_MIN, ENGINE_PAYLOAD_KEY_COUNT_MAX);
-        let back = match self.store.changes_since(target.number, key_count_max) {
+        let unwind_diff = match self.store.changes_since(target.number, key_count_max) {
             Err(StateError::Pruned { .. }) => return Ok(false),
-            back => back?,
+            unwind_diff => unwind_diff?,
         };
-        let trie = slot.trie()?;
-        Ok(trie.push(&back).is_ok() && trie.root() == target.state_root)
+        let trie = cell.trie()?;
+        Ok(trie.push(&unwind_diff).is_ok() && trie.root() == target.state_root)
     }
 
     /// Queues a flush of all partitions and writes its block to disk, if the table may lack more
     /// than `key_count_max` keys.
     pub(super) fn flush_beyond(&self, key_count_max: u64) -> Result<(), NodeError> {
-        let mut slot = self.lock();
-        let (trie, maintenance) = slot.trie_and_maintenance()?;
+        let mut cell = self.lock();
+        let (trie, maintenance) = cell.trie_and_maintenance()?;
         if maintenance.unflushed_keys(trie) <= key_count_max {
             return Ok(());
         }
-        self.revert_pending(&mut slot)?;
-        let block = self.last_block(&slot);
-        let (trie, maintenance) = slot.trie_and_maintenance()?;
+        self.revert_pending(&mut cell)?;
+        let block = self.last_block(&cell);
+        let (trie, maintenance) = cell.trie_and_maintenance()?;
         maintenance.queue_all(trie, block);
-        drop(slot);
+        drop(cell);
         self.persist_up_to(block.0)
     }
 
     /// Writes the head's records to disk, so that the next start has nothing to catch up on. All
     /// blocks must be on disk.
     pub(crate) fn flush(&self) -> Result<(), NodeError> {
-        let mut slot = self.lock();
-        self.revert_pending(&mut slot)?;
-        let (trie, maintenance) = slot.trie_and_maintenance()?;
+        let mut cell = self.lock();
+        self.revert_pending(&mut cell)?;
+        let (trie, maintenance) = cell.trie_and_maintenance()?;
         maintenance.finish(trie, &self.store)
     }
 
@@ -401,61 +410,66 @@ impl HeadTrie {
     /// it already holds are kept.
     pub(crate) fn advance_to<'a>(
         &self,
-        slot: &mut TrieSlot,
+        cell: &mut TrieSlot,
         blocks: impl Iterator<Item = (B256, &'a StateDiff)> + Clone,
     ) -> Result<(), NodeError> {
-        let pairs = slot.ahead.iter().zip(blocks.clone());
-        let common = pairs.take_while(|(ahead, (hash, _))| ahead.hash == *hash).count();
-        self.revert_to(slot, common)?;
-        for (hash, diff) in blocks.skip(slot.ahead.len()) {
-            slot.trie()?.push(diff)?;
-            slot.note_ahead(hash, Arc::new(diff.clone()));
+        let pairs = cell.ahead.iter().zip(blocks.clone());
+        let common = pairs.take_while(|(unapplied, (hash, _))| unapplied.hash == *hash).count();
+        self.revert_to(cell, common)?;
+        for (hash, diff) in blocks.skip(cell.ahead.len()) {
+            cell.trie()?.push(diff)?;
+            cell.note_ahead(hash, Arc::new(diff.clone()));
         }
         Ok(())
     }
 
     /// Reverts all uncommitted changes in the trie.
-    pub(crate) fn revert_pending(&self, slot: &mut TrieSlot) -> Result<(), NodeError> {
-        self.revert_to(slot, 0)
+    pub(crate) fn revert_pending(&self, cell: &mut TrieSlot) -> Result<(), NodeError> {
+        self.revert_to(cell, 0)
     }
 
-    /// Reverts the uncommitted changes in the trie except those of the first `kept` blocks. If the
-    /// trie must be reopened, all are reverted.
-    fn revert_to(&self, slot: &mut TrieSlot, kept: usize) -> Result<(), NodeError> {
-        if slot.ahead.len() <= kept {
+    /// Reverts the uncommitted changes in the trie except those of the first `retained_count`
+    /// blocks. If the trie must be reopened, all are reverted.
+    fn revert_to(&self, cell: &mut TrieSlot, retained_count: usize) -> Result<(), NodeError> {
+        if cell.ahead.len() <= retained_count {
             return Ok(());
         }
-        let gone = slot.ahead.split_off(kept);
-        let undone = self.undo(slot, &gone);
+        let reverted = cell.ahead.split_off(retained_count);
+        let undone = self.undo(cell, &reverted);
         if undone.is_err() {
-            slot.invalidate();
+            cell.invalidate();
         }
         undone
     }
 
-    /// Undoes changes on top of those in `ahead`.
-    fn undo(&self, slot: &mut TrieSlot, gone: &VecDeque<PendingChanges>) -> Result<(), NodeError> {
+    /// Undoes the `reverted` diffs, which lie on top of the unapplied blocks that remain in the
+    /// trie.
+    fn undo(
+        &self,
+        cell: &mut TrieSlot,
+        reverted: &VecDeque<PendingChanges>,
+    ) -> Result<(), NodeError> {
         let head = self.store.head().number;
-        let layer = |(at, ahead): (usize, &PendingChanges)| DiffLayer {
-            diff: Arc::new(DiffIndex::new(&ahead.diff)),
-            block: (head + 1 + at as u64, ahead.hash),
+        let layer = |(at, unapplied): (usize, &PendingChanges)| DiffLayer {
+            diff: Arc::new(DiffIndex::new(&unapplied.diff)),
+            block: (head + 1 + at as u64, unapplied.hash),
         };
-        let layers = slot.ahead.iter().enumerate().map(layer).collect();
+        let layers = cell.ahead.iter().enumerate().map(layer).collect();
         let state = LayeredState { base: self.store.view_with(head, None)?.without_base(), layers };
-        for PendingChanges { diff, .. } in gone {
+        for PendingChanges { diff, .. } in reverted {
             if removes_unnamed_storage(&state, diff)? {
-                return self.reopen(slot);
+                return self.reopen(cell);
             }
-            slot.trie()?.push(&values_at(&state, diff)?)?;
+            cell.trie()?.push(&values_at(&state, diff)?)?;
         }
         Ok(())
     }
 
     /// Reverts a block that will not be part of the chain, along with its descendants.
     pub(crate) fn abandon(&self, hash: B256) -> Result<(), NodeError> {
-        let mut slot = self.lock();
-        match slot.ahead.iter().position(|ahead| ahead.hash == hash) {
-            Some(at) => self.revert_to(&mut slot, at),
+        let mut cell = self.lock();
+        match cell.ahead.iter().position(|unapplied| unapplied.hash == hash) {
+            Some(at) => self.revert_to(&mut cell, at),
             None => Ok(()),
         }
     }
@@ -463,10 +477,10 @@ impl HeadTrie {
     /// Returns whether the trie already holds `diff` as the next block, is not in use, and needs no
     /// maintenance after it.
     pub(crate) fn holds_next(&self, diff: &Arc<StateDiff>) -> bool {
-        self.slot.try_lock().is_some_and(|slot| {
-            matches!(slot.content, SlotContent::Trie(_))
-                && slot.ahead.front().is_some_and(|next| Arc::ptr_eq(&next.diff, diff))
-                && !slot.is_maintenance_due(self.store.head_number() + 1)
+        self.slot.try_lock().is_some_and(|cell| {
+            matches!(cell.content, SlotContent::Trie(_))
+                && cell.ahead.front().is_some_and(|next| Arc::ptr_eq(&next.diff, diff))
+                && !cell.is_maintenance_due(self.store.head_number() + 1)
         })
     }
 }

@@ -30,23 +30,23 @@ const MEASURE_KEY_COUNT_MAX: u64 = 65_536;
 #[derive(Debug)]
 pub(crate) struct TrieMaintenance {
     disk: TrieStore,
-    /// The memory limit.
+    /// The trie's memory limit.
     memory_bytes_max: usize,
-    /// The recorded moments whose blocks were not on disk yet, oldest first.
+    /// The recorded ticks whose blocks were not on disk yet, oldest first.
     moments: VecDeque<Moment>,
     /// The flat state has all changes up to this tick.
     persisted: Tick,
-    /// The trie's touched keys when its memory was last measured.
+    /// The trie's touched key count when its memory was last measured.
     measured_keys: Option<u64>,
     /// The trie's touched key count and block number at the last round-robin flush.
     flushed_at: (u64, u64),
-    /// The trie's touched keys when all partitions were last flushed together.
+    /// The trie's touched key count when all partitions were last flushed together.
     all_flushed_keys: u64,
     next_flush: u8,
     is_above_limit: bool,
 }
 
-/// A tick at which the trie held the state after a block.
+/// A block, and the tick of the trie's logical clock at which the trie held that block's state.
 #[derive(Clone, Copy, Debug)]
 struct Moment {
     tick: Tick,
@@ -55,10 +55,10 @@ struct Moment {
 }
 
 impl TrieMaintenance {
-    /// Starts with a trie that was just opened at block `number`.
-    pub(super) fn new(disk: TrieStore, number: u64, memory_bytes_max: usize) -> Self {
+    /// Creates the bookkeeping for a trie that was just opened at block `number`.
+    pub(super) fn new(trie_store: TrieStore, number: u64, memory_bytes_max: usize) -> Self {
         Self {
-            disk,
+            disk: trie_store,
             memory_bytes_max,
             moments: VecDeque::new(),
             persisted: Tick::LOADED,
@@ -70,7 +70,8 @@ impl TrieMaintenance {
         }
     }
 
-    /// Whether [`Self::run`] has work, given the trie's touched keys and its block.
+    /// Returns whether [`Self::run`] has work, given the trie's touched key count and its block
+    /// number.
     pub(super) fn is_due(&self, keys: u64, number: u64) -> bool {
         self.is_measuring_due(keys) || self.flushes_due(keys, number) > 0
     }
@@ -100,7 +101,7 @@ impl TrieMaintenance {
         Ok(())
     }
 
-    /// An upper bound of the keys that the table lacks.
+    /// Returns an upper bound on the number of changed keys that the trie table lacks.
     pub(super) const fn unflushed_keys(&self, trie: &StateTrie) -> u64 {
         trie.touched_keys().saturating_sub(self.all_flushed_keys)
     }
@@ -131,34 +132,41 @@ impl TrieMaintenance {
         self.measured_keys.is_none_or(|measured| keys.abs_diff(measured) >= interval)
     }
 
-    /// The number of partitions to flush now.
+    /// Returns the number of partitions to flush now.
     fn flushes_due(&self, keys: u64, number: u64) -> u64 {
-        let (keys_then, number_then) = self.flushed_at;
-        let work = keys.abs_diff(keys_then) + number.saturating_sub(number_then) * BLOCK_KEY_COUNT;
+        let (flushed_keys, flushed_number) = self.flushed_at;
+        let work =
+            keys.abs_diff(flushed_keys) + number.saturating_sub(flushed_number) * BLOCK_KEY_COUNT;
         Some(work / FLUSH_KEY_COUNT)
             .filter(|due| *due >= FLUSH_PARTITION_COUNT_MIN)
             .map_or(0, |due| due.min(256))
     }
 
-    fn note_moment(&mut self, trie: &mut StateTrie, (number, hash): (u64, B256)) -> Moment {
+    fn note_moment(&mut self, trie: &mut StateTrie, block: (u64, B256)) -> Moment {
+        let (number, hash) = block;
         let now = Moment { tick: trie.tick(), number, hash };
-        self.moments.retain(|moment| moment.number < number);
+        self.moments.retain(|block_tick| block_tick.number < number);
         self.moments.push_back(now);
         now
     }
 
-    /// Moves `persisted` to the last moment whose block is on disk.
+    /// Advances [`Self::persisted`] to the last recorded tick whose block is on disk.
     fn note_persisted(&mut self, store: &Store) -> Result<(), StorageError> {
         let on_disk = store.persisted_head();
-        while let Some(moment) = self.moments.pop_front_if(|moment| moment.number <= on_disk) {
-            if store.header(moment.number)?.is_some_and(|header| header.hash() == moment.hash) {
-                self.persisted = moment.tick;
+        while let Some(block_tick) =
+            self.moments.pop_front_if(|block_tick| block_tick.number <= on_disk)
+        {
+            if store
+                .header(block_tick.number)?
+                .is_some_and(|header| header.hash() == block_tick.hash)
+            {
+                self.persisted = block_tick.tick;
             }
         }
         Ok(())
     }
 
-    /// The tick up to which the table has each partition's changes.
+    /// Returns, for each partition, the tick up to which the trie table has its changes.
     fn flushed(&self) -> [Tick; 256] {
         self.disk.written_tags().map(|tag| tag.map_or(Tick::LOADED, Tick))
     }
@@ -183,16 +191,16 @@ impl TrieMaintenance {
         now: Moment,
     ) -> Result<(), NodeError> {
         let bytes_max = self.memory_bytes_max;
-        let goal = bytes_max - bytes_max / 8;
+        let target_bytes = bytes_max - bytes_max / 8;
         self.note_persisted(store)?;
-        let mut bytes = self.evict(trie, now, trie.memory_bytes(), goal);
-        if bytes > goal {
+        let mut bytes = self.evict(trie, now, trie.memory_bytes(), target_bytes);
+        if bytes > target_bytes {
             // The rest is not on disk yet. Every partition has queued a flush by now.
             match self.write_now(store) {
                 Err(error) if !error.is_full() => return Err(error.into()),
                 _ => self.note_persisted(store)?,
             }
-            bytes = self.evict(trie, now, bytes, goal);
+            bytes = self.evict(trie, now, bytes, target_bytes);
         }
         metrics::counter!("blockraft_trie_reads_total").absolute(self.disk.read_count());
         metrics::gauge!("blockraft_trie_memory_bytes").set(bytes as f64);
@@ -205,14 +213,20 @@ impl TrieMaintenance {
         Ok(())
     }
 
-    /// Evicts partitions round-robin until the trie uses at most `goal` bytes or every partition
+    /// Evicts partitions round-robin until the trie uses at most `target_bytes` or every partition
     /// was visited. Each is also flushed, so that its heavy branches can be evicted in the next
-    /// round. Revisited the remaining bytes.
-    fn evict(&self, trie: &mut StateTrie, now: Moment, mut bytes: usize, goal: usize) -> usize {
+    /// round. Returns the bytes that remain in use.
+    fn evict(
+        &self,
+        trie: &mut StateTrie,
+        now: Moment,
+        mut bytes: usize,
+        target_bytes: usize,
+    ) -> usize {
         let flushed = self.flushed();
         let mut visited = 0;
         // The first partition may be half done.
-        while bytes > goal && visited <= 256 {
+        while bytes > target_bytes && visited <= 256 {
             let step = trie.evict(self.persisted, &flushed);
             bytes = bytes.saturating_sub(step.freed_bytes);
             if let Some(prefix) = step.finished {

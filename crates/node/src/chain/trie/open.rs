@@ -19,15 +19,15 @@ use std::{
     time::Duration,
 };
 
-/// The default limit of a trie is the available memory divided by this.
+/// The trie's default memory limit is the available memory divided by this.
 const MEMORY_DIVISOR: u64 = 4;
-/// Stale keys beyond which the partitions with the most are built from the flat state: several
-/// rounds of flushes.
+/// Maximum number of stale keys when the trie is opened, which equals several rounds of flushes.
+/// Above it, the partitions with the most stale keys are rebuilt from the flat state.
 const STALE_KEY_COUNT_MAX: usize = 1_000_000;
 /// Duration after which a load starts to report its progress.
 const QUIET_TIME: Duration = Duration::from_secs(2);
 
-/// The default limit of a trie: it follows the memory of the machine, or of the container.
+/// Returns the trie's default memory limit, a fraction of the machine's or the container's memory.
 pub(crate) fn default_memory_bytes() -> usize {
     memory_limit_bytes().map_or(usize::MAX, |bytes| (bytes / MEMORY_DIVISOR) as usize)
 }
@@ -38,29 +38,30 @@ pub(crate) fn open(
     store: &Store,
     memory_bytes_max: usize,
 ) -> Result<(StateTrie, TrieMaintenance), NodeError> {
-    let disk = store.trie();
+    let trie_store = store.trie();
     let head = store.head();
-    let table = disk.lock();
+    let table = trie_store.lock();
     table.clear_queue();
     let budget_bytes = memory_bytes_max / 2;
-    let mut distrusted = PartitionSet::NONE;
+    let mut suspect = PartitionSet::NONE;
     loop {
-        let mut trie = load(&disk, &table, &head, budget_bytes, &distrusted)?;
+        let mut trie = load(&trie_store, &table, &head, budget_bytes, &suspect)?;
         let number = head.number;
         let got = trie.root();
         let expected = head.state_root;
         if got == expected {
-            return Ok((trie, TrieMaintenance::new(disk.clone(), number, memory_bytes_max)));
+            return Ok((trie, TrieMaintenance::new(trie_store.clone(), number, memory_bytes_max)));
         }
-        if distrusted == PartitionSet::ALL {
+        if suspect == PartitionSet::ALL {
             return Err(NodeError::WrongRoot { number, got, expected });
         }
-        let damaged: PartitionSet =
-            (0..=u8::MAX).filter(|prefix| !disk.is_intact(*prefix).unwrap_or(false)).collect();
-        let is_explained = distrusted.is_empty() && !damaged.is_empty();
-        distrusted = if is_explained { damaged } else { PartitionSet::ALL };
+        let damaged: PartitionSet = (0..=u8::MAX)
+            .filter(|prefix| !trie_store.is_intact(*prefix).unwrap_or(false))
+            .collect();
+        let is_explained = suspect.is_empty() && !damaged.is_empty();
+        suspect = if is_explained { damaged } else { PartitionSet::ALL };
         tracing::warn!(
-            partitions = distrusted.len(),
+            partitions = suspect.len(),
             "the on-disk state trie does not match the state root; rebuilding its \
              partitions from the account and storage tables"
         );
@@ -74,22 +75,22 @@ pub(crate) fn build_table(store: &Store) -> Result<(), NodeError> {
 }
 
 fn load(
-    disk: &TrieStore,
+    trie_store: &TrieStore,
     table: &TrieTableLock<'_>,
     head: &Sealed<Header>,
     budget_bytes: usize,
-    distrusted: &PartitionSet,
+    suspect: &PartitionSet,
 ) -> Result<StateTrie, NodeError> {
-    let mut stale = disk.stale_keys(head.number, STALE_KEY_COUNT_MAX, &|| false)?;
-    distrusted.iter().for_each(|prefix| stale[usize::from(prefix)] = None);
+    let mut stale = trie_store.stale_keys(head.number, STALE_KEY_COUNT_MAX, &|| false)?;
+    suspect.iter().for_each(|prefix| stale[usize::from(prefix)] = None);
     let rebuilt = stale.iter().filter(|keys| keys.is_none()).count();
-    let source = StoredSource::at(disk, head.number, Arc::new(stale));
+    let source = StoredSource::at(trie_store, head.number, Arc::new(stale));
     let budget = MemoryBudget::new(budget_bytes);
     let writer = RecordWriter::new(table);
     let stopwatch = Stopwatch::start();
     let done = AtomicUsize::new(0);
     let load = |prefix| {
-        let built = source.load_and_write((prefix, head.hash()), &budget, &writer)?;
+        let built = source.load_and_write(prefix, head.hash(), &budget, &writer)?;
         let done = done.fetch_add(1, Ordering::Relaxed) + 1;
         if done.is_multiple_of(16) && stopwatch.elapsed() > QUIET_TIME {
             tracing::info!("building the state trie: {done} of 256 partitions");
@@ -99,6 +100,11 @@ fn load(
     let partitions: Vec<_> =
         (0..=u8::MAX).into_par_iter().map(load).collect::<Result<_, NodeError>>()?;
     writer.finish()?;
-    tracing::debug!(block = head.number, rebuilt, reads = disk.read_count(), "state trie loaded");
-    Ok(StateTrie::open(partitions, Arc::new(StoredSource::newest(disk))))
+    tracing::debug!(
+        block = head.number,
+        rebuilt,
+        reads = trie_store.read_count(),
+        "state trie loaded"
+    );
+    Ok(StateTrie::open(partitions, Arc::new(StoredSource::newest(trie_store))))
 }

@@ -2,7 +2,7 @@
 
 use super::{
     head::HeadTrie,
-    past::IsCancelled,
+    historical_reads::IsCancelled,
     undo::{loses_unnamed_storage, values_at},
 };
 use crate::error::NodeError;
@@ -24,13 +24,13 @@ impl HeadTrie {
         slots: &[U256],
         is_cancelled: IsCancelled<'_>,
     ) -> Result<AccountProof, NodeError> {
-        let none = StateDiff::default();
-        self.read_at(number, edits.unwrap_or(&none), is_cancelled, |trie| {
+        let no_edits = StateDiff::default();
+        self.read_at(number, edits.unwrap_or(&no_edits), is_cancelled, |trie| {
             trie.prove(address, slots)
         })
     }
 
-    /// The state root after `changes` on top of a block's state.
+    /// Returns the state root that results from applying `changes` to the state of block `number`.
     pub(crate) fn simulated_root(
         &self,
         number: u64,
@@ -40,7 +40,7 @@ impl HeadTrie {
         self.read_at(number, changes, is_cancelled, |trie| Ok(trie.root()))
     }
 
-    /// The trie nodes of a witness, from the state after a block.
+    /// Returns the trie nodes that a witness needs for `keys`, from the state after block `number`.
     pub(crate) fn witness_nodes(
         &self,
         number: u64,
@@ -51,8 +51,8 @@ impl HeadTrie {
         self.read_at(number, &StateDiff::default(), is_cancelled, collect)
     }
 
-    /// Runs `read` on the trie of a block with `changes` on top: on the head's if little has
-    /// changed since, else on a private one.
+    /// Runs `read` on the trie of a block with `changes` on top. Uses the head's trie if little has
+    /// changed since that block, and a temporary historical trie otherwise.
     fn read_at<T: Send>(
         &self,
         number: u64,
@@ -77,60 +77,62 @@ impl HeadTrie {
         changes: &StateDiff,
         read: impl FnOnce(&mut StateTrie) -> Result<T, TrieError>,
     ) -> Result<Option<T>, NodeError> {
-        let mut slot = self.lock();
+        let mut cell = self.lock();
         let head = self.store.head().number;
         // This drops unapplied blocks from the trie. If one is committed, its changes are written
         // again, as on any other member.
-        self.revert_pending(&mut slot)?;
-        let back = if number == head {
+        self.revert_pending(&mut cell)?;
+        let unwind_diff = if number == head {
             Ok(StateDiff::default())
         } else {
             self.store.changes_since(number, RPC_PROOF_REWIND_KEY_COUNT_MAX)
         };
-        let back = match back {
+        let unwind_diff = match unwind_diff {
             Err(StateError::Pruned { .. }) if number >= self.store.oldest_state() => {
                 return Ok(None);
             }
-            back => back?,
+            unwind_diff => unwind_diff?,
         };
-        let now = self.store.view_with(head, None)?.without_base();
-        let forth = [values_at(&now, &back)?, values_at(&now, changes)?];
-        let unnamed = partitions_that_lose_storage(&now, changes)?;
-        let trie = slot.trie()?;
-        let kept: Vec<BuiltSubtrie> = unnamed.iter().map(|p| trie.copy_subtrie(p)).collect();
-        let result = read_with(trie, [&back, changes], read, &forth);
+        let head_state = self.store.view_with(head, None)?.without_base();
+        let undo_diffs = [values_at(&head_state, &unwind_diff)?, values_at(&head_state, changes)?];
+        let wiped_partitions = partitions_that_lose_storage(&head_state, changes)?;
+        let trie = cell.trie()?;
+        let saved_subtries: Vec<BuiltSubtrie> =
+            wiped_partitions.iter().map(|p| trie.copy_subtrie(p)).collect();
+        let result = read_with(trie, [&unwind_diff, changes], read, &undo_diffs);
         if result.is_err() {
-            slot.invalidate();
+            cell.invalidate();
         } else {
-            kept.into_iter().for_each(|subtrie| trie.replace_subtrie(subtrie));
-            self.run_maintenance(&mut slot)?;
+            saved_subtries.into_iter().for_each(|subtrie| trie.replace_subtrie(subtrie));
+            self.run_maintenance(&mut cell)?;
         }
         Ok(Some(result??))
     }
 }
 
-/// Applies the `written` diffs, runs `read`, and reverts them with the `undone` diffs. After an
+/// Applies `diffs` to the trie, runs `read`, and reverts them with `undo_diffs`. After an
 /// outer error the trie's content is unknown.
 fn read_with<T>(
     trie: &mut StateTrie,
-    written: [&StateDiff; 2],
+    diffs: [&StateDiff; 2],
     read: impl FnOnce(&mut StateTrie) -> Result<T, TrieError>,
-    undone: &[StateDiff; 2],
+    undo_diffs: &[StateDiff; 2],
 ) -> Result<Result<T, TrieError>, TrieError> {
-    written.into_iter().try_for_each(|diff| trie.push(diff))?;
+    diffs.into_iter().try_for_each(|diff| trie.push(diff))?;
     let result = read(trie);
-    undone.iter().try_for_each(|diff| trie.push(diff))?;
+    undo_diffs.iter().try_for_each(|diff| trie.push(diff))?;
     Ok(result)
 }
 
-/// The partitions in which writing the present values over `diff` does not undo it.
+/// Returns the partitions in which `diff` wipes storage, so that writing the current values back
+/// does not undo it.
 fn partitions_that_lose_storage(
-    now: &impl StateReader,
+    head_state: &impl StateReader,
     diff: &StateDiff,
 ) -> Result<PartitionSet, StateError> {
     let mut partitions = PartitionSet::NONE;
     for account in &diff.accounts {
-        if loses_unnamed_storage(now, account)? {
+        if loses_unnamed_storage(head_state, account)? {
             partitions.insert(keccak256(account.address)[0]);
         }
     }

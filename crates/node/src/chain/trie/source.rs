@@ -17,7 +17,7 @@ use std::{
 /// Number of records that are buffered before they are written, in one transaction per shard.
 const WRITE_RECORD_COUNT: usize = 16_384;
 
-/// The flat state after one block, with the trie's table.
+/// Loads trie nodes from the store: from the flat state after one block, and from the trie table.
 #[derive(Debug)]
 pub(super) struct StoredSource {
     store: TrieStore,
@@ -30,24 +30,29 @@ pub(super) struct StoredSource {
 }
 
 impl StoredSource {
-    /// The state after a block that is on disk.
+    /// Creates a source for the state after a persisted block.
     pub(super) fn at(store: &TrieStore, number: u64, stale: Arc<StaleKeys>) -> Self {
-        let (is_stopped, error) = Default::default();
-        Self { store: store.clone(), number, stale, is_stopped, error }
+        Self {
+            store: store.clone(),
+            number,
+            stale,
+            is_stopped: Arc::default(),
+            error: Mutex::default(),
+        }
     }
 
-    /// The state after a block that is on disk, without the table.
+    /// Creates a source for the state after a persisted block that ignores the trie table.
     pub(super) fn flat(store: &TrieStore, number: u64) -> Self {
         Self::at(store, number, Arc::new(vec![None; 256]))
     }
 
-    /// The newest state on disk: the source of the head's trie, which evicts only nodes that the
-    /// flat state and the table can restore.
+    /// Creates a source for the newest persisted state. It serves the head's trie, which evicts
+    /// only nodes that the flat state and the table can restore.
     pub(super) fn newest(store: &TrieStore) -> Self {
         Self::at(store, u64::MAX, Arc::new(vec![Some(BTreeSet::new()); 256]))
     }
 
-    /// The store's error behind an error of the trie, if there is one.
+    /// Converts a trie error, preferring the storage error that caused it if there is one.
     pub(super) fn explain(&self, error: TrieError) -> NodeError {
         self.error.lock().take().map_or(NodeError::Trie(error), NodeError::State)
     }
@@ -55,7 +60,8 @@ impl StoredSource {
     /// Loads a partition on the rayon pool of the caller, and writes its records.
     pub(super) fn load_and_write(
         &self,
-        (prefix, hash): (u8, B256),
+        prefix: u8,
+        block_hash: B256,
         budget: &MemoryBudget,
         writer: &RecordWriter<'_>,
     ) -> Result<BuiltSubtrie, NodeError> {
@@ -67,8 +73,8 @@ impl StoredSource {
             }
             let mut built = BuiltSubtrie::load(prefix, self, budget, Some(&sink))?;
             let kind = match stale {
-                Some(_) => TrieWriteKind::Updated(self.number, hash),
-                None => TrieWriteKind::Rebuilt(self.number, hash),
+                Some(_) => TrieWriteKind::Updated(self.number, block_hash),
+                None => TrieWriteKind::Rebuilt(self.number, block_hash),
             };
             writer.add(built.records(), kind)?;
             Ok(built)
@@ -76,7 +82,7 @@ impl StoredSource {
         load().map_err(|error| self.explain(error))
     }
 
-    /// Runs a read unless the source was stopped, and keeps its error.
+    /// Runs a read unless the request was cancelled, and records the first error.
     fn read<T>(&self, read: impl FnOnce() -> Result<T, StateError>) -> Result<T, TrieError> {
         if self.is_stopped.load(Ordering::Relaxed) {
             return Err(cancelled());
@@ -96,7 +102,7 @@ impl TrieSource for StoredSource {
         to: B256,
         visit: &mut dyn FnMut(B256, Account, bool) -> bool,
     ) -> Result<(), TrieError> {
-        self.read(|| self.store.accounts(self.number, (from, to), visit))
+        self.read(|| self.store.accounts(self.number, from, to, visit))
     }
 
     fn slots(
@@ -106,7 +112,7 @@ impl TrieSource for StoredSource {
         to: B256,
         visit: &mut dyn FnMut(B256, U256) -> bool,
     ) -> Result<(), TrieError> {
-        self.read(|| self.store.slots(self.number, account, (from, to), visit))
+        self.read(|| self.store.slots(self.number, account, from, to, visit))
     }
 
     fn first_record(&self, prefix: &[u8]) -> Result<Option<(TriePath, Vec<u8>)>, TrieError> {

@@ -1,5 +1,5 @@
-//! The head's trie over a real store, against a whole trie: evictions, flushes, unwinds, crashes
-//! and damage. Costs are counted in records read.
+//! Compares the head's trie on a real store with a complete in-memory trie, across evictions,
+//! flushes, unwinds, crashes and damage. Costs are counted in records read.
 
 use super::{HeadTrie, TrieUpdate, source::StoredSource};
 use alloy_consensus::{Header, Sealable};
@@ -14,11 +14,11 @@ use rand::{Rng, SeedableRng, rngs::SmallRng};
 use std::{collections::BTreeMap, fs, ops::Range, os::unix::fs::FileExt, sync::Arc};
 use tempfile::TempDir;
 
-/// A chain of blocks that are nothing but diffs.
+/// A store and its head trie, for blocks that consist only of state diffs.
 struct Fixture {
     /// `None` only while the directory is closed.
     head: Option<HeadTrie>,
-    /// The whole trie after each block.
+    /// A complete in-memory trie of the state after each block.
     wholes: Vec<StateTrie>,
     options: StoreOptions,
     memory_bytes_max: usize,
@@ -60,14 +60,14 @@ impl Fixture {
         self.store().trie().read_count()
     }
 
-    /// Stops cleanly and starts again. Returns the records that the start read.
+    /// Stops cleanly and starts again. Returns the number of records read at startup.
     fn restart(&mut self) -> u64 {
         self.store().persist().unwrap();
         self.head().flush().unwrap();
         self.crash()
     }
 
-    /// The records that an action reads.
+    /// Returns the number of records that `action` reads.
     fn reads_of(&mut self, action: impl FnOnce(&mut Self)) -> u64 {
         let before = self.store().trie().read_count();
         action(self);
@@ -75,19 +75,24 @@ impl Fixture {
     }
 
     fn apply(&mut self, diff: StateDiff) {
-        let mut whole = self.wholes.last().unwrap().clone();
-        whole.update(&diff);
+        let mut reference = self.wholes.last().unwrap().clone();
+        reference.update(&diff);
         let parent = self.store().head();
         let number = parent.number + 1;
         let parent_hash = parent.hash();
-        let header = Header { number, parent_hash, state_root: whole.root(), ..parent.unseal() };
+        let header =
+            Header { number, parent_hash, state_root: reference.root(), ..parent.unseal() };
         let header = header.seal_slow();
-        self.wholes.push(whole);
+        self.wholes.push(reference);
         let update = TrieUpdate { hash: header.hash(), header: &header, diff: &diff };
         let slot = self.head().apply(update).unwrap();
-        let (transactions, receipts, ommers) = Default::default();
-        let block =
-            Arc::new(SealedBlock { header, transactions, receipts, ommers, withdrawals: None });
+        let block = Arc::new(SealedBlock {
+            header,
+            transactions: Default::default(),
+            receipts: Default::default(),
+            ommers: Default::default(),
+            withdrawals: None,
+        });
         let block = Some(CommittedBlock { block, diff: Arc::new(diff), access_list: None });
         self.store().apply(AppliedStep { block, ..AppliedStep::blank(self.store().applied()) });
         drop(slot);
@@ -102,15 +107,15 @@ impl Fixture {
         self.store().unwind(to, AppliedStep::blank(self.store().applied())).unwrap();
     }
 
-    /// Checks a proof from the head's trie, where that is used, and one from a private trie.
+    /// Checks a proof from the head's trie, where that is used, and one from a historical trie.
     fn check_proof(&mut self, number: u64, account: u64, slot: u64) {
         let address = address(account);
         let slots = [U256::from(slot)];
         let expected = self.wholes[number as usize].prove(address, &slots).unwrap();
         assert_eq!(self.head().prove(number, None, address, &slots, &|| false).unwrap(), expected);
-        let private =
+        let historical =
             self.head().with_past_trie(number, &|| false, |trie| trie.prove(address, &slots));
-        assert_eq!(private.unwrap(), expected);
+        assert_eq!(historical.unwrap(), expected);
     }
 
     /// Flips a bit of every copy of some bytes in the shards' files.
@@ -164,7 +169,8 @@ fn random_diff(rng: &mut SmallRng) -> StateDiff {
         let mut account = change(number, rng.random_range(0..9), slots);
         account.storage_wiped = rng.random_bool(0.06);
         if account.storage_wiped && rng.random_bool(0.5) {
-            (account.change, account.storage) = (AccountChange::Deleted, Vec::new());
+            account.change = AccountChange::Deleted;
+            account.storage = Vec::new();
         }
         accounts.insert(number, account);
     }

@@ -4,8 +4,8 @@ use blockraft_primitives::{
     AccountChange, AccountDiff, SlotChange, StateDiff, StateError, StateReader,
 };
 
-/// Returns the values in `state` of every key in `diff`: the diff that undoes it, if it names every
-/// slot that it changes.
+/// Returns the diff that undoes `diff`, made of the values that its keys have in `state`. It does
+/// not restore slots that `diff` wipes without listing them.
 pub(crate) fn values_at(
     state: &impl StateReader,
     diff: &StateDiff,
@@ -16,7 +16,7 @@ pub(crate) fn values_at(
 
 fn account_at(state: &impl StateReader, account: &AccountDiff) -> Result<AccountDiff, StateError> {
     let address = account.address;
-    let Some(now) = state.account(address)? else {
+    let Some(current) = state.account(address)? else {
         let change = AccountChange::Deleted;
         return Ok(AccountDiff { address, change, storage_wiped: true, storage: Vec::new() });
     };
@@ -25,13 +25,13 @@ fn account_at(state: &impl StateReader, account: &AccountDiff) -> Result<Account
     });
     Ok(AccountDiff {
         address,
-        change: AccountChange::Set(now),
+        change: AccountChange::Set(current),
         storage_wiped: false,
         storage: storage.collect::<Result<_, StateError>>()?,
     })
 }
 
-/// Whether `diff` removes storage of `state` without naming its slots.
+/// Returns whether `diff` removes storage of `state` without listing its slots.
 pub(super) fn removes_unnamed_storage(
     state: &impl StateReader,
     diff: &StateDiff,
@@ -44,8 +44,8 @@ pub(super) fn removes_unnamed_storage(
     Ok(false)
 }
 
-/// Whether an account loses slots that its change does not name: by a self-destruct before Cancun,
-/// or in a simulation.
+/// Returns whether an account loses slots that its diff does not list. That happens by a
+/// self-destruct before Cancun, or in a simulation.
 pub(super) fn loses_unnamed_storage(
     state: &impl StateReader,
     account: &AccountDiff,

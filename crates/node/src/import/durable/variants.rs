@@ -5,8 +5,9 @@ use blockraft_primitives::{AppliedStep, ForeignRules, Settings, SettingsRecord};
 use std::sync::Arc;
 
 impl StoredChain {
-    /// Imports a child of the head, under another variant if the current one gives another result.
-    /// If none fits, the error is that of the current variant.
+    /// Imports a child of the head, trying other clients' variants of the rules if execution under
+    /// the current one does not match the header. If none matches, the error is that of the current
+    /// variant.
     pub(super) fn extend_under_any_variant(
         &mut self,
         mut block: PreparedBlock,

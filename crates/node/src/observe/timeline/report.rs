@@ -14,25 +14,26 @@ use std::{collections::VecDeque, sync::atomic::Ordering};
 
 /// Window of recent blocks over which stage durations are reported, in microseconds.
 const STAGE_WINDOW_US: Micros = 10_000_000;
-/// Time after a report during which changed partitions are recorded, microseconds.
+/// Time after a report during which changed partitions are recorded, in microseconds.
 const WATCH_US: Micros = 10_000_000;
 
-/// The last changes of the leader.
+/// The most recent leader changes.
 #[derive(Debug, Default)]
 pub(super) struct Elections(VecDeque<Election>);
 
+/// A leader change, and the gap in block production around it.
 #[derive(Debug)]
 struct Election {
     change: LeaderChange,
     at: Micros,
-    /// The last block before it, with the time when it became visible.
+    /// The number of the last block before the leader change, with the time when it became visible.
     last_block: Option<(u64, Micros)>,
-    /// When the first block after it became visible.
+    /// The time at which the first block after the leader change became visible.
     resumed: Option<Micros>,
 }
 
 impl Elections {
-    /// Whether the first block after the last change is still to come.
+    /// Returns whether no block has been applied since the last leader change.
     pub(super) fn is_awaiting_block(&self) -> bool {
         self.0.back().is_some_and(|election| election.resumed.is_none())
     }
@@ -58,7 +59,8 @@ impl Elections {
 impl Timelines {
     /// Records a leader change.
     pub(crate) fn record_election(&self, change: LeaderChange) {
-        let (at, blocks) = (self.now(), self.blocks.lock());
+        let at = self.now();
+        let blocks = self.blocks.lock();
         let mut elections = self.elections.lock();
         if elections.0.len() >= ELECTION_COUNT_MAX {
             elections.0.pop_front();
@@ -67,7 +69,7 @@ impl Timelines {
         elections.find_gap(&blocks);
     }
 
-    /// The last changes of the leader, oldest first.
+    /// Returns the most recent leader changes, oldest first.
     pub(crate) fn elections(&self) -> Vec<ElectionReport> {
         let report = |election: &Election| {
             let Election { change, at, last_block, resumed } = election;
@@ -86,12 +88,12 @@ impl Timelines {
         self.elections.lock().0.iter().map(report).collect()
     }
 
-    /// Returns the map of the last block that this node planned.
+    /// Returns the partition map of the last block that this node planned.
     pub(crate) fn partition_map(&self) -> Option<PartitionMapReport> {
         self.partition_map.lock().as_ref().map(PlannedMap::report)
     }
 
-    /// The kept blocks that became visible after the one with this sequence number.
+    /// Returns the retained blocks that became visible after the one with this sequence number.
     pub(crate) fn blocks_after(&self, sequence: u64) -> Vec<BlockReport> {
         self.watched_until.store(self.now() + WATCH_US, Ordering::Relaxed);
         let blocks = self.blocks.lock();
@@ -105,8 +107,8 @@ impl Timelines {
         blocks.range(first..).map(report).collect()
     }
 
-    /// Returns the kept blocks that have transactions, newest first, with each number once. Some
-    /// may have been unwound.
+    /// Returns the retained blocks that have transactions, newest first, with each number once.
+    /// Some may have been unwound.
     pub(crate) fn transaction_blocks(&self) -> Vec<BlockReport> {
         let mut reports: Vec<BlockReport> = Vec::new();
         for block in self.blocks.lock().iter().rev().filter(|block| !block.arrivals.is_empty()) {
@@ -147,29 +149,29 @@ impl Timelines {
         let recent = || blocks.iter().rev().take_while(move |block| block.applied >= since);
         let count: usize = recent().map(|block| block.arrivals.len()).sum();
         let step = count.div_ceil(REPORT_SAMPLE_COUNT_MAX).max(1);
-        let of_transactions = |stage, span: fn(&BlockTimes, &Arrival) -> Option<Micros>| {
+        let transaction_stage = |stage, span: fn(&BlockTimes, &Arrival) -> Option<Micros>| {
             let all = recent().flat_map(|block| block.arrivals.iter().map(move |tx| (block, tx)));
             let sample = all.step_by(step).filter_map(|(block, arrival)| span(block, arrival));
             stage_report(stage, sample.collect(), step)
         };
-        let of_blocks = |stage, span: fn(&BlockTimes) -> Option<Micros>| {
+        let block_stage = |stage, span: fn(&BlockTimes) -> Option<Micros>| {
             stage_report(stage, recent().filter_map(span).collect(), 1)
         };
         let stages = [
-            of_transactions("gateway", |_, tx| between(tx.received, tx.admitted)),
-            of_transactions("pool", |block, tx| between(tx.admitted, block.build.cut)),
-            of_blocks("cut", |block| between(block.build.begun, block.build.cut)),
-            of_blocks("execute", |block| between(block.build.cut, block.build.executed)),
-            of_blocks("root", |block| between(block.build.executed, block.build.rooted)),
-            of_blocks("propose", |block| between(block.build.rooted, block.build.proposed)),
-            of_blocks("replicate", |block| between(block.build.proposed, block.committed)),
-            of_blocks("apply", |block| between(block.committed, block.applied)),
+            transaction_stage("gateway", |_, tx| between(tx.received, tx.admitted)),
+            transaction_stage("pool", |block, tx| between(tx.admitted, block.build.cut)),
+            block_stage("cut", |block| between(block.build.begun, block.build.cut)),
+            block_stage("execute", |block| between(block.build.cut, block.build.executed)),
+            block_stage("root", |block| between(block.build.executed, block.build.rooted)),
+            block_stage("propose", |block| between(block.build.rooted, block.build.proposed)),
+            block_stage("replicate", |block| between(block.build.proposed, block.committed)),
+            block_stage("apply", |block| between(block.committed, block.applied)),
         ];
         stages.into_iter().flatten().collect()
     }
 }
 
-/// The time from one event to another; `None` where one of them was not seen.
+/// Returns the time between two events, or `None` if one of them was not recorded.
 fn between(from: Micros, to: Micros) -> Option<Micros> {
     (from != 0 && to != 0).then(|| to.saturating_sub(from))
 }
@@ -185,13 +187,13 @@ fn stage_report(stage: &str, mut times: Vec<Micros>, step: usize) -> Option<Stag
 
 fn build_report(block: &BlockTimes) -> BuildReport {
     let build = &block.build;
-    let took = |from, to| between(from, to).unwrap_or_default();
+    let duration = |from, to| between(from, to).unwrap_or_default();
     BuildReport {
-        cut_us: took(build.begun, build.cut),
-        execute_us: took(build.cut, build.executed),
-        root_us: took(build.executed, build.rooted),
-        propose_us: took(build.rooted, build.proposed),
-        replicate_us: took(build.proposed, block.committed),
+        cut_us: duration(build.begun, build.cut),
+        execute_us: duration(build.cut, build.executed),
+        root_us: duration(build.executed, build.rooted),
+        propose_us: duration(build.rooted, build.proposed),
+        replicate_us: duration(build.proposed, block.committed),
         parts: block.dispatch.as_ref().map(Dispatch::report).unwrap_or_default(),
         local_reason: block.dispatch.as_ref().and_then(|dispatch| dispatch.local_reason),
     }
@@ -217,19 +219,24 @@ mod tests {
         timelines.record_election(change(1, None, 1));
         (1..=3).for_each(|number| apply(number, 1));
         timelines.record_election(change(2, Some(1), 3));
-        // The last one of the old leader may be applied late.
+        // The old leader's last block may be applied late.
         apply(4, 1);
-        let told = timelines.elections();
-        assert_eq!((told[1].last_block, told[1].block_gap_ms), (Some(4), None));
+        let elections = timelines.elections();
+        assert_eq!((elections[1].last_block, elections[1].block_gap_ms), (Some(4), None));
         apply(5, 2);
         apply(6, 2);
-        let told = timelines.elections();
-        // Before the first one there was nothing.
-        assert_eq!((told[0].last_block, told[0].block_gap_ms), (None, None));
-        assert_eq!((told[1].last_block, told[1].block_gap_ms.is_some()), (Some(4), true));
-        let expected =
-            ElectionReport { term: 2, from: Some(1), to: 3, silence_ms: 420, ..told[1].clone() };
-        assert_eq!(told[1], expected);
+        let elections = timelines.elections();
+        // No block precedes the first election.
+        assert_eq!((elections[0].last_block, elections[0].block_gap_ms), (None, None));
+        assert_eq!((elections[1].last_block, elections[1].block_gap_ms.is_some()), (Some(4), true));
+        let expected = ElectionReport {
+            term: 2,
+            from: Some(1),
+            to: 3,
+            silence_ms: 420,
+            ..elections[1].clone()
+        };
+        assert_eq!(elections[1], expected);
         let seen: Vec<_> = timelines.blocks_after(4).iter().map(|block| block.number).collect();
         assert_eq!(seen, [5, 6]);
     }

@@ -1,4 +1,4 @@
-//! Sockets.
+//! TCP listeners and streams for tests: simulated on a simulator's thread, and real on any other.
 
 use crate::{
     runtime::system,
@@ -16,7 +16,7 @@ use std::{
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::either::Either::{self, Left, Right};
 
-/// A listener; public, because [`crate::Transport::bind`] returns it.
+/// A simulated or real TCP listener. It is public because [`crate::Transport::bind`] returns it.
 #[derive(Debug)]
 pub struct TcpListener(Either<Listener, system::TcpListener>);
 

@@ -1,4 +1,4 @@
-//! Clock and timers.
+//! The clock and timers for tests: simulated on a simulator's thread, and real on any other.
 
 use crate::{
     runtime::system,

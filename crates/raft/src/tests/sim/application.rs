@@ -1,5 +1,5 @@
-//! The simulated state machine: the list of all entries, written behind, which other members can
-//! pull in ranges.
+//! The simulated state machine: the list of all entries, persisted with a delay, which other
+//! members can pull in ranges.
 
 use super::{
     Host,
@@ -17,17 +17,17 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// Items of one response.
+/// The maximum number of items in one state transfer response.
 const RANGE_LEN: usize = 8;
 
-/// The state machine, and the log that its entries come from.
+/// The simulated state machine, and the log that its entries come from.
 pub(super) struct Ledger(Mutex<Store>, Arc<Log>);
 
 #[derive(Default)]
 struct Store {
     live: State,
     durable: State,
-    /// The items that a transfer has pulled. They survive a crash.
+    /// The items that a state transfer has pulled. They survive a crash.
     download: Vec<Item>,
     donor: Option<Host>,
 }
@@ -35,11 +35,11 @@ struct Store {
 #[derive(Clone, Default)]
 pub(super) struct State {
     pub(super) applied: AppliedPosition,
-    /// By log index.
+    /// The applied entries, by log index.
     pub(super) items: Vec<Item>,
 }
 
-/// A request of a transfer.
+/// A request of a simulated state transfer.
 #[derive(Serialize, Deserialize)]
 pub(super) enum Pull {
     Position,
@@ -57,7 +57,7 @@ impl Ledger {
         Self(Mutex::new(Store { live: durable.clone(), durable, ..Store::default() }), log)
     }
 
-    /// Writes `live` behind, unless its last entry is not durable in the log yet.
+    /// Persists `live`, unless its last entry is not durable in the log yet.
     fn persist(&self, live: &State, durable: &mut State) {
         if live.applied.position.is_some_and(|position| self.1.reaches(position.index)) {
             *durable = live.clone();
@@ -79,7 +79,7 @@ impl Ledger {
         self.0.lock().live.items.len()
     }
 
-    /// The machine that this one pulls from, while it does.
+    /// Returns the donor of the running state transfer, if there is one.
     pub(super) fn donor(&self) -> Option<Host> {
         self.0.lock().donor
     }

@@ -17,7 +17,7 @@ use std::{
     time::Duration,
 };
 
-/// The time that a cluster without faults has to reach a state.
+/// The time within which a cluster without faults must reach an expected state.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 pub(super) struct Cluster {
@@ -25,19 +25,20 @@ pub(super) struct Cluster {
     pub(super) mutant: Option<Mutant>,
     /// The machines that the operator wants as voters. Leaders work towards it.
     pub(super) roster: RefCell<BTreeSet<Host>>,
-    /// For [`Mutant::OldIdLeadsInReplay`].
+    /// The wiped machines that are catching up under their old id, for
+    /// [`Mutant::OldIdLeadsInReplay`].
     pub(super) replays: Arc<process::Replays>,
     machines: BTreeMap<Host, RefCell<Machine>>,
 }
 
 pub(super) struct Machine {
-    /// `None` before the first start.
+    /// The machine's Raft id; `None` before its first start.
     pub(super) id: Option<NodeId>,
     pub(super) log: Arc<Log>,
     pub(super) ledger: Arc<Ledger>,
-    /// `None` unless it serves.
+    /// The machine's Raft instance; `None` unless it is serving.
     pub(super) raft: Option<RaftNode>,
-    /// Its log has been shortened since its last start.
+    /// Whether the machine's log has been shortened since its last start.
     pub(super) is_shortened: bool,
 }
 
@@ -63,7 +64,7 @@ pub(super) fn member(host: Host) -> Member {
 }
 
 impl Cluster {
-    /// Founds a cluster of `size` voters, and waits until it works.
+    /// Bootstraps a cluster of `size` voters, and waits until it acknowledges writes.
     pub(super) async fn found(size: u64, config: RaftConfig, mutant: Option<Mutant>) -> Rc<Self> {
         history::event("cluster", format_args!("of {size}, {config:?}"));
         let machines = HOSTS.map(|host| (host, RefCell::default())).collect();
@@ -127,14 +128,14 @@ impl Cluster {
         });
     }
 
-    /// Like [`Self::restart`], and other machines get no sign of it.
+    /// Restarts `host` as after a power failure, without closing its connections.
     pub(super) fn cut_power(self: &Rc<Self>, host: Host, downtime: Duration) {
         network::forget_connections(host);
         HOSTS.for_each(|other| network::partition(other, host, downtime));
         self.restart(host, downtime);
     }
 
-    /// Like [`Self::restart`], with a new disk.
+    /// Restarts `host` with an empty disk.
     pub(super) fn wipe(self: &Rc<Self>, host: Host, downtime: Duration) {
         self.restart(host, downtime);
         let mut machine = self.machine(host);
@@ -144,7 +145,7 @@ impl Cluster {
         }
     }
 
-    /// Like [`Self::restart`], and cuts the log below the database's position. Returns whether the
+    /// Restarts `host`, and truncates its log below the database's position. Returns whether the
     /// log had such entries.
     pub(super) fn shorten_log(self: &Rc<Self>, host: Host, downtime: Duration) -> bool {
         self.restart(host, downtime);
@@ -171,15 +172,15 @@ impl Cluster {
         self.until("all voters apply it", || self.hosts().into_iter().all(has_all)).await;
     }
 
-    /// Waits for a state. It violates `progress` if that does not come.
-    pub(super) async fn until(&self, wish: &str, is_reached: impl Fn() -> bool) {
+    /// Waits until `is_reached` holds. A timeout violates the `progress` invariant.
+    pub(super) async fn until(&self, condition: &str, is_reached: impl Fn() -> bool) {
         let deadline = now() + PATIENCE;
         while !is_reached() {
             if now() > deadline {
                 for raft in HOSTS.filter_map(|host| self.raft(host)) {
                     history::event("status", format_args!("{raft:?}"));
                 }
-                history::violate("progress", format!("not within {PATIENCE:?}: {wish}"));
+                history::violate("progress", format!("not within {PATIENCE:?}: {condition}"));
             }
             sleep(Duration::from_millis(2)).await;
         }

@@ -1,11 +1,11 @@
-//! When followers learn that an entry is committed.
+//! Tests of when followers learn that an entry is committed.
 
 use super::{cluster::Cluster, network, run};
 use crate::{RaftConfig, runtime::sleep};
 use bytes::Bytes;
 use std::time::Duration;
 
-/// Many round trips, and a small part of the heartbeat interval.
+/// A delay that spans many round trips, but only a small part of the heartbeat interval.
 const PAUSE: Duration = Duration::from_millis(20);
 const DEFERRED: u64 = 2;
 const URGENT: u64 = 3;

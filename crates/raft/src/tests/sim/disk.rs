@@ -1,4 +1,5 @@
-//! Simulated disks: their latency, and a log that keeps the contract of [`LogDevice`] and no more.
+//! Simulated disks: their latency, and a log that guarantees only what the contract of
+//! [`LogDevice`] requires.
 
 use super::{
     Host,
@@ -29,7 +30,7 @@ pub(super) fn set_stalls(permille: u64) {
 #[derive(Default)]
 struct Disk {
     slow_end: Duration,
-    /// By [`Worker`].
+    /// The time until which each worker hangs, indexed by [`Worker`].
     hang_ends: [Duration; 2],
     worker_count: usize,
 }
@@ -55,12 +56,12 @@ pub(super) fn hang(host: Host, worker: Worker, duration: Duration) {
     with_disk(host, |disk| disk.hang_ends[worker as usize] = now() + duration);
 }
 
-/// The time for which a job of this machine's worker hangs.
+/// Returns the remaining time for which this machine's `worker` hangs.
 pub(crate) fn hang_of(worker: Worker) -> Duration {
     with_disk(executor::host(), |disk| disk.hang_ends[worker as usize].saturating_sub(now()))
 }
 
-/// The worker that this machine starts now.
+/// Counts a newly started worker thread of this machine, and returns its kind.
 pub(crate) fn next_worker() -> Worker {
     let count = with_disk(executor::host(), |disk| {
         disk.worker_count += 1;
@@ -74,13 +75,13 @@ pub(super) fn forget_workers() {
     with_disk(executor::host(), |disk| disk.worker_count = 0);
 }
 
-/// The time that one operation takes.
+/// Returns a random latency for one disk operation.
 pub(crate) fn latency() -> Duration {
     let usual_ms = if with_disk(executor::host(), |disk| disk.slow_end > now()) { 150 } else { 3 };
     rng::millis(0..=if rng::chance(STALL_PERMILLE.get()) { 400 } else { usual_ms })
 }
 
-/// The log of one machine.
+/// The simulated log device of one machine.
 #[derive(Default)]
 pub(super) struct Log(Mutex<LogState>);
 
@@ -91,7 +92,7 @@ struct LogState {
     committed: Option<Vec<u8>>,
     /// The number of writes before the one during which the power fails.
     writes_left: Option<u64>,
-    /// The content when it did.
+    /// The log's content at the moment of the power failure.
     remains: Option<Content>,
 }
 
@@ -130,7 +131,8 @@ impl Log {
     pub(super) fn lose_from(&self, index: u64) {
         let mut log = self.0.lock();
         log.content.records.retain(|record| record.index < index);
-        (log.committed, log.content.committed) = (None, None);
+        log.committed = None;
+        log.content.committed = None;
     }
 
     /// Returns a copy of the synced content.
@@ -219,7 +221,10 @@ impl LogDevice for Log {
 
     fn save_vote(&self, vote: &[u8]) -> Result<(), StorageError> {
         let committed = self.read_committed();
-        self.write(|log| (log.vote, log.committed) = (Some(vote.to_vec()), committed))
+        self.write(|log| {
+            log.vote = Some(vote.to_vec());
+            log.committed = committed;
+        })
     }
 
     fn read_vote(&self) -> Option<Vec<u8>> {

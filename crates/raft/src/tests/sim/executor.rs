@@ -1,4 +1,5 @@
-//! The tasks of all machines on one thread, on a clock that jumps to the next timer.
+//! The simulator's executor. It runs the tasks of all machines on one thread, with a clock that
+//! jumps to the next timer.
 //!
 //! The seed picks the next task among the ready ones, whatever order they were woken in: tokio's
 //! `watch` wakes in a random one.
@@ -25,14 +26,14 @@ thread_local! {
     static EXECUTOR: RefCell<Executor> = RefCell::default();
 }
 
-/// When a timer fires, and its number.
+/// A timer's deadline and its sequence number.
 type TimerKey = (Duration, u64);
 
 #[derive(Default)]
 struct Executor {
-    /// By id; `None` while a task is polled, and after its end.
+    /// The tasks by id; `None` while a task is polled, and after its end.
     tasks: Vec<Option<Task>>,
-    /// Sorted ids.
+    /// The ids of the runnable tasks, sorted.
     ready: Vec<usize>,
     timers: BTreeMap<TimerKey, Waker>,
     timer_count: u64,
@@ -59,7 +60,7 @@ impl Wake for TaskWaker {
     }
 }
 
-/// Makes this thread a simulator's.
+/// Starts the simulated clock, which marks this thread as a simulator's.
 pub(super) fn start() {
     NOW.set(Some(Duration::ZERO));
 }
@@ -149,7 +150,7 @@ impl Executor {
         let id = self.ready.remove(rng::index(self.ready.len()));
         let task = self.tasks[id].as_ref()?;
         let pause_end = self.pause_ends.get(&task.host).copied().filter(|end| *end > now());
-        // A thread loses its core now and then.
+        // Simulates an occasional preemption of the thread.
         if let Some(end) = pause_end.or_else(|| rng::chance(2).then(|| now() + rng::millis(0..=10)))
         {
             self.add_timer(end, task.waker.clone());
@@ -165,7 +166,7 @@ impl Executor {
     }
 }
 
-/// Completes at a simulated time.
+/// A future that completes at a simulated time.
 pub(crate) struct Timer {
     at: Duration,
     key: Option<TimerKey>,

@@ -1,4 +1,4 @@
-//! How soon a leader is replaced, and when it is not, with the default timers.
+//! Tests of how soon a leader is replaced, and when it is not, with the default timers.
 
 use super::{
     HOSTS, Host,
@@ -11,7 +11,8 @@ use std::{rc::Rc, time::Duration};
 
 const LONG: Duration = Duration::from_secs(60);
 
-/// Strikes the leader. Another one must be elected within `limit_ms`, or none at all.
+/// Injects a fault into the leader. A new one must be elected within `limit_ms`; with `None`, the
+/// leader must not change.
 fn check(limit_ms: Option<u64>, fault: fn(&Rc<Cluster>, Host)) {
     for seed in 0..10 {
         let outcome = run(seed, || async move {

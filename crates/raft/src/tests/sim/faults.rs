@@ -1,4 +1,5 @@
-//! A schedule: a cluster of a random shape, faults that overlap, then peace.
+//! The random fault schedule: a cluster of random size and configuration suffers overlapping
+//! faults, and must then recover.
 
 use super::{
     HOSTS, Host, Mutant,
@@ -10,10 +11,10 @@ use super::{
 use crate::{RaftConfig, runtime::sleep};
 use std::{rc::Rc, time::Duration};
 
-/// The time in which faults begin.
+/// The duration of the phase in which new faults are injected.
 const FAULT_PHASE: Duration = Duration::from_secs(10);
 
-/// Strikes a machine for some time.
+/// A function that injects a fault into a machine for a duration.
 type Fault = fn(&Rc<Cluster>, Host, Duration);
 
 pub(super) const FAULTS: [(&str, Fault); 18] = [
@@ -57,16 +58,18 @@ pub(super) async fn schedule(mutant: Option<Mutant>) {
     transfer::set_check_time(Duration::from_millis(rng::pick(&[0, 200, 3000])));
     network::set_latency(rng::pick(&[1, 4, 12]));
     let sizes: &[u64] = match mutant {
-        // With a single founder this mutant would be found by the fault of the other old id.
+        // With a single initial member, this mutant would be detected through the bug of
+        // `OldIdLeadsInReplay`.
         Some(Mutant::OldIdWithoutLog) => &[3],
         Some(Mutant::OldIdLeadsInReplay) => &[1],
         _ => &[1, 1, 3, 3, 3, 5],
     };
-    // This mutant does harm only where a single founder is wiped, and gets its first entries again
-    // in small appends.
+    // This mutant does harm only if the single initial member is wiped, and gets its first entries
+    // again in small appends.
     let needs_replay = mutant == Some(Mutant::OldIdLeadsInReplay);
     if needs_replay {
-        (config.snapshot_entry_interval, config.append_entry_count_max) = (10_000, 2);
+        config.snapshot_entry_interval = 10_000;
+        config.append_entry_count_max = 2;
     }
     let cluster = Cluster::found(rng::pick(sizes), config, mutant).await;
     if cluster.hosts().len() == 1 {
@@ -78,53 +81,55 @@ pub(super) async fn schedule(mutant: Option<Mutant>) {
     // some.
     let mut kinds: Vec<_> = (0..rng::within(3..=10)).map(|_| rng::pick(&FAULTS)).collect();
     if needs_replay {
-        kinds.push(("attempt to wipe the founder", |cluster, _, time| wipe(cluster, 1, time)));
+        kinds.push(("attempt to wipe the founder", |cluster, _, duration| {
+            wipe(cluster, 1, duration)
+        }));
     }
     let end = now() + FAULT_PHASE;
     executor::spawn(cut_transfers(Rc::clone(&cluster), end));
-    let mut peace = end;
+    let mut faults_end = end;
     while now() < end {
         let (name, fault) = rng::pick(&kinds);
         let host = if rng::chance(400) { cluster.leader() } else { rng::pick(&cluster.hosts()) };
-        let time = rng::millis(0..=rng::pick(&[100, 1500, 4000]));
-        history::event(name, format_args!("at n{host} for {time:?}"));
-        fault(&cluster, host, time);
-        peace = peace.max(now() + time);
+        let duration = rng::millis(0..=rng::pick(&[100, 1500, 4000]));
+        history::event(name, format_args!("at n{host} for {duration:?}"));
+        fault(&cluster, host, duration);
+        faults_end = faults_end.max(now() + duration);
         sleep(rng::millis(0..=rng::pick(&[50, 700, 2000]))).await;
     }
-    Timer::at(peace).await;
+    Timer::at(faults_end).await;
     disk::set_stalls(0);
     history::event("peace", "");
     cluster.settle().await;
 }
 
-fn pause(_: &Rc<Cluster>, host: Host, time: Duration) {
-    executor::pause(host, time);
+fn pause(_: &Rc<Cluster>, host: Host, duration: Duration) {
+    executor::pause(host, duration);
 }
 
-fn tear_write(cluster: &Rc<Cluster>, host: Host, time: Duration) {
+fn tear_write(cluster: &Rc<Cluster>, host: Host, duration: Duration) {
     cluster.machine(host).log.fail_after(rng::within(0..=3));
     let cluster = Rc::clone(cluster);
     executor::spawn(async move {
-        sleep(time / 2).await;
-        cluster.cut_power(host, time / 2);
+        sleep(duration / 2).await;
+        cluster.cut_power(host, duration / 2);
     });
 }
 
-fn split(_: &Rc<Cluster>, host: Host, time: Duration) {
+fn split(_: &Rc<Cluster>, host: Host, duration: Duration) {
     let (inside, outside): (Vec<_>, Vec<_>) =
         HOSTS.partition(|other| *other == host || rng::chance(200));
     for one in inside {
         for other in &outside {
-            network::partition(one, *other, time);
-            network::partition(*other, one, time);
+            network::partition(one, *other, duration);
+            network::partition(*other, one, duration);
         }
     }
 }
 
-/// Makes a living machine look dead to most others.
-fn firewall(_: &Rc<Cluster>, host: Host, time: Duration) {
-    HOSTS.filter(|_| rng::chance(750)).for_each(|other| network::reject(host, other, time));
+/// Makes a running machine appear down to most others.
+fn firewall(_: &Rc<Cluster>, host: Host, duration: Duration) {
+    HOSTS.filter(|_| rng::chance(750)).for_each(|other| network::reject(host, other, duration));
 }
 
 fn hand_over(cluster: &Rc<Cluster>, to: Host, _: Duration) {
@@ -138,18 +143,19 @@ fn hand_over(cluster: &Rc<Cluster>, to: Host, _: Duration) {
     });
 }
 
-/// Takes a disk away, unless the rest would be no majority.
-fn wipe(cluster: &Rc<Cluster>, host: Host, time: Duration) {
+/// Wipes a machine's disk, unless the other members would not form a majority.
+fn wipe(cluster: &Rc<Cluster>, host: Host, duration: Duration) {
     if cluster.is_complete() && cluster.hosts().len() >= 3 {
         history::event("disk wiped", host);
-        cluster.wipe(host, time / 4);
+        cluster.wipe(host, duration / 4);
     }
 }
 
-/// Cuts a log below its database's position, unless the other members would be no majority.
-fn shorten_log(cluster: &Rc<Cluster>, host: Host, time: Duration) {
+/// Truncates a log below its database's position, unless the other members would not form a
+/// majority.
+fn shorten_log(cluster: &Rc<Cluster>, host: Host, duration: Duration) {
     if cluster.is_complete() && cluster.hosts().len() >= 3 {
-        cluster.shorten_log(host, time / 4);
+        cluster.shorten_log(host, duration / 4);
     }
 }
 
@@ -174,18 +180,18 @@ fn enrol(cluster: &Rc<Cluster>, host: Host) {
     cluster.restart(host, Duration::ZERO);
 }
 
-/// Strikes the receiver, the donor, the leader or a connection during a transfer.
+/// Interrupts state transfers with a fault of the receiver, the donor, the leader or a connection.
 async fn cut_transfers(cluster: Rc<Cluster>, end: Duration) {
     while now() < end {
         let pair = |host| Some((host, cluster.machine(host).ledger.donor()?));
         if let Some((host, donor)) = HOSTS.into_iter().find_map(pair).filter(|_| rng::chance(200)) {
             history::event("transfer cut off", host);
-            let time = rng::millis(0..=200);
+            let duration = rng::millis(0..=200);
             match rng::index(4) {
-                0 => cluster.cut_power(host, time),
-                1 => cluster.restart(donor, time),
-                2 => cluster.restart(cluster.leader(), time),
-                _ => network::reject(host, cluster.leader(), time),
+                0 => cluster.cut_power(host, duration),
+                1 => cluster.restart(donor, duration),
+                2 => cluster.restart(cluster.leader(), duration),
+                _ => network::reject(host, cluster.leader(), duration),
             }
             sleep(Duration::from_secs(1)).await;
         }

@@ -1,4 +1,5 @@
-//! Machines that are half broken or far apart, with the default timers.
+//! Tests of machines with hanging disks, one-way connectivity or high latency, with the default
+//! timers.
 
 use super::{
     Host,
@@ -11,7 +12,7 @@ use std::{rc::Rc, time::Duration};
 
 const LONG: Duration = Duration::from_secs(60);
 
-/// Plays a scenario with a working cluster of three or five, its leader, and a follower.
+/// Runs a scenario with a working cluster of three or five, its leader, and a follower.
 fn check<F: Future<Output = ()> + 'static>(scenario: fn(Rc<Cluster>, Host, Host) -> F) {
     for seed in 0..6 {
         let outcome = run(seed, || async move {
@@ -115,9 +116,9 @@ fn leadership_transfer_skips_a_member_that_just_crashed() {
     check(|cluster, leader, follower| async move {
         cluster.cut_power(follower, LONG);
         let raft = cluster.raft(leader).unwrap();
-        let started = super::executor::now();
+        let started_at = super::executor::now();
         assert!(raft.transfer_leadership(None).await.is_ok());
-        assert!(super::executor::now() - started < Duration::from_millis(150));
+        assert!(super::executor::now() - started_at < Duration::from_millis(150));
     });
 }
 

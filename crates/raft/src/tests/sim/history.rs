@@ -33,7 +33,7 @@ struct History {
     acked_len: usize,
     refusals: BTreeSet<u64>,
     leaders: BTreeMap<u64, NodeId>,
-    /// The last one in `log`.
+    /// The last membership in `log`.
     membership: StoredMembership,
     /// After a rollback, the machine that still has the abandoned log, and that log.
     stray: Option<(Host, Vec<Item>)>,
@@ -48,7 +48,7 @@ pub(super) fn event(kind: &'static str, detail: impl Display) {
     });
 }
 
-/// Ends the run.
+/// Records the violation of an invariant, which ends the run.
 pub(super) fn violate(invariant: &'static str, problem: String) {
     event("violation", invariant);
     OUTCOME.with_borrow_mut(|outcome| {
@@ -97,12 +97,12 @@ pub(super) fn check_membership(membership: StoredMembership) {
     });
 }
 
-/// Abandons the entries from `len` on, which a majority of the disks has lost. Only `stray` still
-/// has them.
-pub(super) fn roll_back(len: usize, stray: Host) {
+/// Abandons the entries from `len` on, which a majority of the disks has lost. Only the `diverged`
+/// machine still has them.
+pub(super) fn roll_back(len: usize, diverged: Host) {
     event("rollback", len);
     HISTORY.with_borrow_mut(|history| {
-        history.stray = Some((stray, history.log.clone()));
+        history.stray = Some((diverged, history.log.clone()));
         history.log.truncate(len);
         history.indices.retain(|_, index| *index < len);
         history.acked_len = history.acked_len.min(len);
@@ -152,7 +152,7 @@ pub(super) fn check_ack(write: u64) {
     });
 }
 
-/// A client may repeat a refused write, so it must never be applied.
+/// Records a refused write. A client may retry it, so it must never be applied.
 pub(super) fn check_refusal(write: u64) {
     HISTORY.with_borrow_mut(|history| {
         history.refusals.insert(write);
@@ -162,7 +162,8 @@ pub(super) fn check_refusal(write: u64) {
     });
 }
 
-/// `acked_len` is that of the moment at which the read began.
+/// Checks that a read is linearizable. `acked_len` is the acknowledged log length when the read
+/// started.
 pub(super) fn check_read(acked_len: usize, entry_count: usize) {
     event("read", entry_count);
     if entry_count < acked_len {

@@ -1,8 +1,8 @@
 //! Disks that lose acknowledged entries: shortened logs and rolled-back disks.
 //!
-//! A rollback breaks Raft's guarantees, so it is no fault of the random schedule. Its scenario
-//! checks what must still hold: no member splices two histories, the majority's history continues,
-//! and the other member joins again.
+//! A rollback breaks Raft's guarantees, so the random fault schedule does not include it. Its
+//! scenario checks what must still hold: no member splices two histories, the majority's history
+//! continues, and the other member joins again.
 
 use super::{Host, Mutant, cluster::Cluster, history, network, rng, run};
 use crate::{LogDevice, RaftConfig, RaftStatus, runtime::sleep};
@@ -52,7 +52,7 @@ pub(super) async fn shortened_log(mutant: Option<Mutant>) {
 /// A follower is rolled back and continues with a member that was behind. Then the former leader
 /// returns with its own history.
 pub(super) async fn rolled_back_disk(mutant: Option<Mutant>) {
-    let (cluster, [stray, imaged, behind]) = with_one_behind(mutant).await;
+    let (cluster, [diverged, imaged, behind]) = with_one_behind(mutant).await;
     let image = cluster.machine(imaged).image();
     acknowledge(&cluster, rng::within(10..=60)).await;
     // With a later term the former leader can win an election against the majority's history.
@@ -61,37 +61,37 @@ pub(super) async fn rolled_back_disk(mutant: Option<Mutant>) {
         acknowledge(&cluster, 2).await;
     }
     acknowledge(&cluster, 5).await;
-    cluster.restart(stray, UNTIL_STARTED);
+    cluster.restart(diverged, UNTIL_STARTED);
     cluster.restart(imaged, Duration::ZERO);
     *cluster.machine(imaged) = image;
     let common_len = [imaged, behind].map(|host| cluster.machine(host).ledger.persisted_len());
-    history::roll_back(common_len[0].max(common_len[1]), stray);
+    history::roll_back(common_len[0].max(common_len[1]), diverged);
     cluster.restart(behind, Duration::ZERO);
     acknowledge(&cluster, rng::within(20..=120)).await;
 
     // For a while one of the two is the former leader's only peer.
     let absent = rng::pick(&[imaged, behind]);
     cluster.restart(absent, UNTIL_STARTED);
-    cluster.restart(stray, Duration::ZERO);
+    cluster.restart(diverged, Duration::ZERO);
     let present = imaged + behind - absent;
     let quarantined =
-        || [stray, present].into_iter().find(|host| cluster.machine(*host).log.is_quarantined());
+        || [diverged, present].into_iter().find(|host| cluster.machine(*host).log.is_quarantined());
     cluster.until("a member is in quarantine", || quarantined().is_some()).await;
 
     // The quarantine outlasts the member's process and its rival's.
     let quarantined = quarantined().unwrap();
-    cluster.restart(stray + present - quarantined, UNTIL_STARTED);
+    cluster.restart(diverged + present - quarantined, UNTIL_STARTED);
     cluster.restart(quarantined, Duration::ZERO);
     sleep(Duration::from_secs(2)).await;
     assert!(status(&cluster, quarantined).is_quarantined);
 
-    for host in [stray, imaged, behind] {
+    for host in [diverged, imaged, behind] {
         cluster.restart(host, rng::millis(0..=3000));
     }
     cluster
-        .until("the stray is outvoted", || status(&cluster, stray).contradicted_by.len() == 2)
+        .until("the stray is outvoted", || status(&cluster, diverged).contradicted_by.len() == 2)
         .await;
-    cluster.wipe(stray, Duration::ZERO);
+    cluster.wipe(diverged, Duration::ZERO);
     history::forget_stray();
     cluster.settle().await;
 }

@@ -1,5 +1,5 @@
 //! TCP between simulated machines. Bytes of a connection arrive in order, late and in pieces; a
-//! partition holds them back until it ends. A machine without power says nothing, and resets a
+//! partition holds them back until it ends. A machine without power sends nothing, and resets a
 //! connection only when it is written to afterwards.
 
 use super::{
@@ -38,10 +38,11 @@ struct Route {
     partition_end: Duration,
     congestion_end: Duration,
     rejection_end: Duration,
-    /// Until then the first machine cannot dial the second.
+    /// The time until which the first machine cannot dial the second.
     dial_ban_end: Duration,
-    /// Every segment takes this much longer, until the time beside it.
-    delay: (Duration, Duration),
+    /// The latency that is added to every segment until `extra_delay_end`.
+    extra_delay: Duration,
+    extra_delay_end: Duration,
 }
 
 /// One direction of a connection.
@@ -49,16 +50,16 @@ struct Route {
 struct Pipe {
     from: Host,
     to: Host,
-    /// With the times of their arrival. An empty one ends the stream.
+    /// The segments in flight, with their arrival times. An empty segment ends the stream.
     segments: VecDeque<(Duration, Bytes)>,
     reader: Option<Waker>,
-    /// The writing machine has lost power since it connected.
+    /// Whether the writing machine has lost power since it connected.
     is_orphan: bool,
     /// The machine that accepted the connection.
     acceptor: Host,
 }
 
-/// A name for `host`; no socket of the system is opened.
+/// Returns the simulated address of `host`. No real socket is opened.
 pub(super) fn address(host: Host) -> SocketAddr {
     (Ipv4Addr::LOCALHOST, host as u16).into()
 }
@@ -93,7 +94,10 @@ pub(super) fn reject(one: Host, other: Host, duration: Duration) {
 /// Delays all segments between all machines by `one_way`.
 pub(super) fn set_distance(one_way: Duration, duration: Duration) {
     for (from, to) in HOSTS.flat_map(|from| HOSTS.map(move |to| (from, to))) {
-        with_route(from, to, |route| route.delay = (one_way, now() + duration));
+        with_route(from, to, |route| {
+            route.extra_delay = one_way;
+            route.extra_delay_end = now() + duration;
+        });
     }
 }
 
@@ -129,12 +133,12 @@ fn for_pipes_of(from: Host, visit: impl Fn(&mut Pipe)) {
     });
 }
 
-/// When a segment that is sent now arrives.
+/// Returns the arrival time of a segment that is sent now.
 fn arrival(from: Host, to: Host) -> Duration {
     let usual_ms = NETWORK.with_borrow(|network| network.latency_max_ms);
     with_route(from, to, |route| {
         let max_ms = if route.congestion_end > now() { 300 } else { usual_ms };
-        let delay = if route.delay.1 > now() { route.delay.0 } else { Duration::ZERO };
+        let delay = if route.extra_delay_end > now() { route.extra_delay } else { Duration::ZERO };
         now().max(route.partition_end) + delay + rng::millis(0..=max_ms)
     })
 }
@@ -221,7 +225,8 @@ impl Socket {
 
     /// Sends some of `bytes`, and returns how many.
     pub(crate) fn write(&self, bytes: &[u8]) -> usize {
-        let (mut input, mut output) = (self.input.lock(), self.output.lock());
+        let mut input = self.input.lock();
+        let mut output = self.output.lock();
         let len = if rng::chance(50) { 1 + rng::index(bytes.len()) } else { bytes.len() };
         let at = arrival(output.from, output.to);
         output.push(at, Bytes::copy_from_slice(&bytes[..len]));

@@ -58,13 +58,13 @@ pub(super) async fn run(cluster: Rc<Cluster>, host: Host) {
     let raft =
         RaftNode::start(cluster.config.clone(), log, ledger.clone(), transport.clone(), spawner);
     let raft = raft.await.expect("a member starts after any crash");
-    let guard = MutantHandler {
+    let handler = MutantHandler {
         raft: raft.handler(Arc::new(Echo)),
         replays: Arc::clone(&cluster.replays),
         ignores_holds: cluster.mutant == Some(Mutant::HoldsIgnored),
         splices: (cluster.mutant == Some(Mutant::ContradictionSpliced)).then(|| ledger.clone()),
     };
-    transport.serve(listener, Arc::new(guard)).unwrap();
+    transport.serve(listener, Arc::new(handler)).unwrap();
     cluster.machine(host).raft = Some(raft.clone());
 
     let transfer = raft.state_transfer();
@@ -88,7 +88,8 @@ async fn observe(raft: RaftNode, replays: Arc<Replays>) {
     }
 }
 
-/// Writes and reads at a member that takes itself for the leader, and now and then at another.
+/// Issues client writes and reads: often while this member believes that it leads, and occasionally
+/// otherwise.
 async fn serve_clients(raft: RaftNode, ledger: Arc<Ledger>, mutant: Option<Mutant>) {
     loop {
         sleep(rng::millis(1..=120)).await;
@@ -128,7 +129,7 @@ async fn keep_up(raft: RaftNode, cluster: Rc<Cluster>) {
         let relations = status.members.iter().map(|member| (member.id, StateRelation::Unknown));
         raft.set_state_relations(relations.collect());
         if status.is_leader() {
-            // The next look shows what came of it.
+            // The result is ignored, because the next iteration reads the new status.
             let _ = timeout(Duration::from_secs(2), approach(&raft, &status, cluster.roster_ids()))
                 .await;
         }
@@ -169,9 +170,10 @@ async fn approach(
     }
 }
 
-/// For [`Mutant::OldIdLeadsInReplay`], a machine neither gives nor gets votes before it has its log
-/// again. For [`Mutant::HoldsIgnored`], holds do not arrive. For [`Mutant::ContradictionSpliced`],
-/// appends are made to fit.
+/// Wraps Raft's request handler to plant mutants. For [`Mutant::OldIdLeadsInReplay`], a machine
+/// neither gives nor gets votes before it has its log again. For [`Mutant::HoldsIgnored`], holds do
+/// not arrive. For [`Mutant::ContradictionSpliced`], appends are rewritten to follow the applied
+/// entries.
 struct MutantHandler {
     raft: Arc<dyn Handler>,
     replays: Arc<Replays>,
@@ -205,7 +207,8 @@ impl Handler for MutantHandler {
     }
 }
 
-/// Rewrites an append so that it continues behind `applied`, whatever the leader has up to there.
+/// Rewrites an append so that it continues after `applied`, regardless of the leader's entries up
+/// to there.
 fn splice(payload: Bytes, applied: LogId) -> Bytes {
     let mut request = decode_append(payload).unwrap();
     request.leader_commit.take_if(|id| id.index <= applied.index);

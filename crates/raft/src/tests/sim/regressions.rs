@@ -1,5 +1,5 @@
-//! Faults that long runs have found, as scenarios of their own: a seed means another run after each
-//! change of the code.
+//! Explicit scenarios for bugs that long simulations have found. A seed cannot preserve them,
+//! because every code change alters its run.
 
 use super::{cluster::Cluster, network, rng, run, transfer};
 use crate::{RaftConfig, runtime::sleep};
@@ -58,15 +58,16 @@ fn delayed_append_responses_do_not_confirm_leadership() {
         network::set_latency(1);
         let cluster = Cluster::found(3, RaftConfig::default(), None).await;
         let raft = cluster.raft(1).unwrap();
-        // Answers to two appends are held back. The first one will commit, which sends a request
-        // without entries.
+        // The responses to two appends are held back. The first one will commit, which sends a
+        // request without entries.
         (2..=3).for_each(|other| network::partition(other, 1, Duration::from_millis(20)));
         for write in 0..2_u64 {
             drop(raft.propose_ff(Bytes::copy_from_slice(&write.to_be_bytes())).await.unwrap());
             sleep(Duration::from_millis(8)).await;
             (2..=3).for_each(|other| network::partition(other, 1, Duration::from_millis(20)));
         }
-        // No member hears of the leader after the barrier begins, so none can confirm it.
+        // No member receives a message from the leader after the barrier starts, so none can
+        // confirm it.
         (2..=3).for_each(|other| network::partition(1, other, Duration::from_secs(60)));
         assert!(raft.barrier().await.is_err(), "a barrier passes without a quorum");
     });

@@ -28,7 +28,7 @@ pub(super) fn millis(range: RangeInclusive<u64>) -> Duration {
     Duration::from_micros(within(range.start() * 1000..=range.end() * 1000))
 }
 
-/// True `permille` times of a thousand.
+/// Returns `true` with a probability of `permille` in 1000.
 pub(super) fn chance(permille: u64) -> bool {
     next() % 1000 < permille
 }

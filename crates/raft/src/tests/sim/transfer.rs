@@ -1,5 +1,5 @@
-//! The simulated receiver of a transfer: it pulls the list of entries in ranges, as the `node`
-//! crate pulls the state.
+//! The simulated receiver of a state transfer: it pulls the list of entries in ranges, as the
+//! `node` crate pulls the state.
 
 use super::{
     application::{Ledger, Pull, State},
@@ -22,7 +22,7 @@ thread_local! {
     static CHECK_TIME: Cell<Duration> = const { Cell::new(Duration::ZERO) };
 }
 
-/// Sets how long the check of pulled state takes. It may outlast the log.
+/// Sets how long the verification of pulled state takes. The log may be compacted meanwhile.
 pub(super) fn set_check_time(time: Duration) {
     CHECK_TIME.set(time);
 }

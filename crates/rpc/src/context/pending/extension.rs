@@ -19,11 +19,12 @@ use blockraft_primitives::{
 use blockraft_txpool::{Pool, Priority};
 use std::sync::Arc;
 
-/// The most extensions of one build. Each adds a layer that every read searches.
+/// The maximum number of times that a pending block is extended before it is rebuilt. Each adds a
+/// layer that every read searches.
 const LAYER_COUNT_MAX: usize = 128;
-/// The most bytes of transactions in an extended block, safely below the limit of EIP-7934.
+/// The maximum size of the transactions in an extended block, safely below the limit of EIP-7934.
 const TX_BYTES_MAX: usize = 7 * 1024 * 1024;
-/// The most gas that the pool assumes for a transaction when it offers candidates.
+/// The maximum gas that the pool assumes for a transaction when it offers candidates.
 const CANDIDATE_GAS: u64 = 21_000;
 
 /// The rules and the pool that a pending state was computed from.
@@ -85,17 +86,17 @@ impl Basis {
 impl Extension {
     /// Describes a block that was just built; `None` if it cannot be extended.
     pub(super) fn new(
-        basis: Basis,
+        inputs: Basis,
         input: &BuildInput<'_>,
         built: &BuiltBlock,
-        is_late: bool,
+        reached_deadline: bool,
         changes: Arc<DiffIndex>,
     ) -> Option<Self> {
-        let priorities = input.candidates.iter().map(|tx| basis.priority(&built.header, tx));
+        let priorities = input.candidates.iter().map(|tx| inputs.priority(&built.header, tx));
         let priority_min = priorities.min().unwrap_or(u128::MAX);
         let is_complete = built.included.len() == input.candidates.len();
         is_repeatable(input.spec, built).then(|| Self {
-            basis,
+            basis: inputs,
             attributes: input.attributes.clone(),
             changes,
             layer_count: 0,
@@ -104,22 +105,22 @@ impl Extension {
             gas_left: built.header.gas_limit.saturating_sub(built.gas_used),
             priority_min,
             is_complete,
-            has_timed_out: is_late && !is_complete,
+            has_timed_out: reached_deadline && !is_complete,
         })
     }
 
     /// Adds transactions to the totals, and returns whether they certainly fit.
-    fn reserve(&mut self, header: &Header, arrivals: &[Transaction]) -> bool {
+    fn reserve(&mut self, header: &Header, admitted: &[Transaction]) -> bool {
         self.layer_count += 1;
-        self.tx_count += arrivals.len();
-        self.tx_bytes += encoded_len(arrivals);
+        self.tx_count += admitted.len();
+        self.tx_bytes += encoded_len(admitted);
         self.is_complete
             && self.layer_count <= LAYER_COUNT_MAX
             && self.tx_count <= BLOCK_TX_COUNT_MAX
             && self.tx_count as u64 * CANDIDATE_GAS <= header.gas_limit
             && self.tx_bytes <= TX_BYTES_MAX
-            && !arrivals.iter().any(|tx| tx.is_eip4844())
-            && arrivals
+            && !admitted.iter().any(|tx| tx.is_eip4844())
+            && admitted
                 .iter()
                 .try_fold(self.gas_left, |left, tx| left.checked_sub(tx.gas_limit()))
                 .is_some()
@@ -127,7 +128,7 @@ impl Extension {
 }
 
 impl Api {
-    /// Returns the current basis. The caller holds the pool's lock.
+    /// Returns the current inputs of the pending block. The caller holds the pool's lock.
     pub(super) fn pending_basis(&self, pool: &Pool) -> Basis {
         Basis {
             settings: self.store.settings(),
@@ -138,38 +139,38 @@ impl Api {
         }
     }
 
-    /// Brings the pending state up to date. Returns `None` if it must be built again, which also
+    /// Brings the pending state up to date. Returns `None` if it must be rebuilt; the rebuild then
     /// reports any error.
     pub(super) fn extend_pending(&self, pending: &mut Pending) -> Option<()> {
         let mut extension = pending.extension.take()?;
         let spec = self.spec();
-        let progress = self.progress();
+        let watermark = self.progress();
         let header = &pending.block.header;
         let pool = self.pool.read();
         let parent =
             Some(self.store.shared_head()).filter(|head| head.hash() == header.parent_hash)?;
-        let basis = self.pending_basis(&pool);
-        let arrivals = basis.arrivals_since(&extension.basis, &pool)?;
+        let inputs = self.pending_basis(&pool);
+        let admitted = inputs.arrivals_since(&extension.basis, &pool)?;
         drop(pool);
-        for tx in &arrivals {
+        for tx in &admitted {
             extension.priority_min =
-                Some(basis.priority(header, tx)).filter(|it| *it <= extension.priority_min)?;
+                Some(inputs.priority(header, tx)).filter(|it| *it <= extension.priority_min)?;
         }
         // From Amsterdam on, `gas_left` is only a lower bound (EIP-8037).
         let is_full = !spec.is_amsterdam_active_at_timestamp(header.timestamp)
-            && arrivals.iter().all(|tx| tx.gas_limit() > extension.gas_left);
+            && admitted.iter().all(|tx| tx.gas_limit() > extension.gas_left);
         if is_full || extension.has_timed_out {
-            extension.is_complete &= arrivals.is_empty();
+            extension.is_complete &= admitted.is_empty();
         } else {
-            extension.reserve(header, &arrivals).then_some(())?;
+            extension.reserve(header, &admitted).then_some(())?;
             let input = BuildInput {
                 spec: &spec,
                 parent: &parent,
                 attributes: &extension.attributes,
-                candidates: &arrivals,
+                candidates: &admitted,
             };
             let (built, _) = self.run_pending(&input, pending.view.clone()).ok()?;
-            if built.included.len() < arrivals.len() || !is_repeatable(&spec, &built) {
+            if built.included.len() < admitted.len() || !is_repeatable(&spec, &built) {
                 return None;
             }
             extension.gas_left = extension.gas_left.saturating_sub(built.gas_used);
@@ -177,21 +178,21 @@ impl Api {
             pending.view =
                 self.store.view_with(parent.number, Some(extension.changes.clone())).ok()?;
         }
-        pending.state_progress = progress;
-        pending.extension = Some(Extension { basis, ..extension });
+        pending.state_progress = watermark;
+        pending.extension = Some(Extension { basis: inputs, ..extension });
         Some(())
     }
 }
 
-/// Returns whether the steps around a block's transactions can run again without effect: it pays no
-/// reward, installs no contract and dequeues no request.
+/// Returns whether the steps before and after a block's transactions can run again without effect:
+/// the block pays no reward, installs no contract and dequeues no request.
 fn is_repeatable(spec: &ChainSpec, built: &BuiltBlock) -> bool {
     let header = &built.header;
     let reward = spec.fixed_reward(header).or_else(|| base_block_reward(spec, header.number));
-    let queues = request_contracts(spec, header.timestamp);
+    let request_queues = request_contracts(spec, header.timestamp);
     reward.unwrap_or(0) == 0
         && !spec.installs_contracts_at(header.number)
-        && !built.diff.accounts.iter().any(|account| queues.contains(&account.address))
+        && !built.diff.accounts.iter().any(|account| request_queues.contains(&account.address))
 }
 
 fn encoded_len(transactions: &[Transaction]) -> usize {

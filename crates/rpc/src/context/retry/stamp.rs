@@ -23,7 +23,7 @@ pub(crate) const CLOCK: HeaderName = HeaderName::from_static("x-blockraft-clock"
 /// How long a request that arrives after its deadline, such as a large one, waits for the next
 /// probe to extend it.
 const EXTENSION_WAIT: Duration = Duration::from_millis(500);
-/// Pause between two checks of that deadline.
+/// Interval between checks of whether an expired deadline has been extended.
 const EXTENSION_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 tokio::task_local! {
@@ -35,15 +35,16 @@ tokio::task_local! {
 pub(crate) struct RequestId {
     /// A random number that identifies one run of a forwarder.
     pub(crate) forwarder: u64,
+    /// The request's number within that run.
     pub(crate) sequence: u64,
     /// The number of earlier attempts that may have reached a member.
     pub(crate) attempt: u32,
-    /// The number of requests with polls of filters that the forwarder had given up on before this
-    /// one.
+    /// The number of earlier requests with a filter poll whose response the forwarder could not
+    /// deliver.
     pub(crate) lost_poll_count: u64,
 }
 
-/// The data that a forwarder adds to a request.
+/// The id and deadline that a forwarder attaches to a request.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct RequestStamp {
     pub(crate) id: RequestId,
@@ -51,7 +52,7 @@ pub(crate) struct RequestStamp {
     pub(crate) deadline: Option<ProcessTime>,
 }
 
-/// Moves the deadlines of the requests for which a forwarder still waits.
+/// A message that extends the deadlines of the requests for which a forwarder still waits.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct DeadlineExtension {
     pub(crate) forwarder: u64,
@@ -63,7 +64,7 @@ pub(crate) struct DeadlineExtension {
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct ClockReport {
     pub(crate) now: ProcessTime,
-    /// The result of [`are_deadlines_enforced`].
+    /// Whether every member that can become the leader checks deadlines.
     pub(crate) are_deadlines_enforced: bool,
 }
 
@@ -150,16 +151,18 @@ pub(crate) fn unknown_outcome_advice(has_enforced_deadline: bool) -> String {
 
 /// Returns the [`unknown_outcome_advice`] for the running request.
 pub(crate) fn current_advice() -> String {
-    unknown_outcome_advice(REQUEST.try_with(|it| it.has_enforced_deadline).unwrap_or(false))
+    unknown_outcome_advice(
+        REQUEST.try_with(|request| request.has_enforced_deadline).unwrap_or(false),
+    )
 }
 
-/// Encodes the value of one of this module's headers.
+/// Encodes a stamp, deadline extension or clock report as a JSON header value.
 pub(crate) fn to_header(value: &impl Serialize) -> HeaderValue {
     let json = serde_json::to_string(value).expect("plain fields serialise");
     HeaderValue::try_from(json).expect("JSON without text is printable ASCII")
 }
 
-/// Decodes one of this module's headers; `None` if it is missing or malformed.
+/// Decodes the JSON value of a header; `None` if it is missing or malformed.
 pub(crate) fn from_header<T: DeserializeOwned>(headers: &HeaderMap, name: HeaderName) -> Option<T> {
     serde_json::from_slice(headers.get(name)?.as_bytes()).ok()
 }

@@ -1,9 +1,9 @@
 //! The protocol of a resumable WebSocket, which connects the cluster address to a member (decision
 //! 0030).
 //!
-//! Both sides agree on it with the header [`RESUMABLE`] in the handshake. Each message is then one
-//! line of JSON, followed by a body. The lines carry the ids and cursors with which the forwarder
-//! continues on another member, so it never interprets calls.
+//! Both sides agree on it with the header [`RESUMABLE`] in the handshake. Each message is then a
+//! control line of JSON, followed by a body. The lines carry the ids and cursors with which the
+//! forwarder continues on another member, so it never interprets calls.
 
 use crate::context::retry::stamp::RequestStamp;
 use alloy_primitives::U128;
@@ -11,13 +11,13 @@ use blockraft_api::HeadCursor;
 use http::HeaderName;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-/// The header that asks for this protocol, and confirms it. An incompatible change needs another
-/// name.
+/// The handshake header that requests and confirms a resumable WebSocket. An incompatible change
+/// needs another name.
 pub(crate) const RESUMABLE: HeaderName = HeaderName::from_static("x-blockraft-resumable");
-/// More than the first line of any [`ToMember`], bytes.
+/// An upper bound on the encoded size of a [`ToMember`], in bytes.
 pub(crate) const LINE_BYTES_MAX: usize = 1024;
 
-/// The first line of a forwarder's message.
+/// The control line that starts each WebSocket message from a forwarder to a member.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum ToMember {
     /// The body is a client's message.
@@ -25,11 +25,11 @@ pub(crate) enum ToMember {
     /// Continues a subscription of another member. The body holds the parameters of its
     /// `eth_subscribe`.
     Resume { id: U128, cursor: Option<HeadCursor> },
-    /// Asks for [`ToForwarder::Pong`], optionally after a read barrier.
+    /// Requests a [`ToForwarder::Pong`], optionally after a read barrier.
     Ping { barrier: bool },
 }
 
-/// The first line of a member's message.
+/// The control line that starts each WebSocket message from a member to a forwarder.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum ToForwarder {
     /// The body is the response to a request, and is empty if that had only notifications.
@@ -67,18 +67,19 @@ pub(crate) struct NewSubscription {
     pub(crate) id: U128,
     /// The JSON of the parameters of `eth_subscribe`.
     pub(crate) params: String,
-    /// `None` unless the subscription follows the head.
+    /// The position from which notifications continue; `None` unless the subscription follows the
+    /// head.
     pub(crate) cursor: Option<HeadCursor>,
 }
 
-/// Returns a message with this first line and this body.
+/// Returns a message that consists of the JSON-encoded control line and `body`.
 pub(crate) fn encode(line: &impl Serialize, mut body: String) -> String {
     let line = serde_json::to_string(line).expect("plain fields serialise") + "\n";
     body.insert_str(0, &line);
     body
 }
 
-/// Removes the first line from a message, and returns it decoded.
+/// Removes the control line from a message, and returns it decoded.
 pub(crate) fn take_line<T: DeserializeOwned>(message: &mut Vec<u8>) -> Option<T> {
     let end = message.iter().position(|byte| *byte == b'\n')?;
     let line = serde_json::from_slice(&message[..end]).ok()?;

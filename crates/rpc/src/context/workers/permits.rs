@@ -1,4 +1,4 @@
-//! A semaphore that knows whether a task waits for it.
+//! A semaphore that reports whether any task is waiting for a permit.
 
 use std::sync::{
     Arc,
@@ -6,7 +6,7 @@ use std::sync::{
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// A fixed number of permits, which are granted in the order of the requests.
+/// A semaphore that counts its waiters, and grants permits in the order of the requests.
 #[derive(Debug)]
 pub(super) struct Permits {
     semaphore: Arc<Semaphore>,

@@ -23,11 +23,11 @@ use tokio_util::sync::CancellationToken;
 /// How long a job may keep its thread while other jobs wait.
 pub(super) const TIME_SLICE: Duration = Duration::from_millis(25);
 
-/// Limits the number of jobs that run at the same time.
+/// Runs jobs on blocking threads, and limits how many run at the same time.
 #[derive(Debug)]
 pub(super) struct Pool {
     runtime: Handle,
-    /// A job needs one of these to run.
+    /// One permit for each job that may run at the same time.
     pub(super) threads: Permits,
     /// Limits the jobs that are started but unfinished, including cancelled ones. Each keeps its
     /// memory and one of the runtime's blocking threads; if those ran out, queued jobs would hold
@@ -69,15 +69,17 @@ impl JobClock {
         if self.deadline.is_none() && self.ran >= Duration::from_millis(default_ms) {
             return Err(default_error());
         }
-        self.deadline.take_if(|(at, _)| self.ran >= *at).map_or(Ok(()), |(_, error)| Err(error))
+        self.deadline
+            .take_if(|(deadline, _)| self.ran >= *deadline)
+            .map_or(Ok(()), |(_, error)| Err(error))
     }
 }
 
 /// The job may continue.
 const CONTINUE: u8 = 0;
-/// Others wait for the thread.
+/// The job must yield its thread, because other jobs are waiting.
 const YIELD: u8 = 1;
-/// The time is up, or the client is gone.
+/// The job must stop, because it has timed out or its client has disconnected.
 const STOP: u8 = 2;
 
 impl CancelToken {
@@ -89,10 +91,10 @@ impl CancelToken {
         self.0.as_ref().map_or(Duration::ZERO, |job| job.clock.lock().ran)
     }
 
-    /// Returns a running time that is at least `time` ahead, even if the current time slice is
+    /// Returns a running time that is at least `duration` ahead, even if the current time slice is
     /// nearly over.
-    pub(crate) fn deadline_after(&self, time: Duration) -> Duration {
-        (self.running_time() + TIME_SLICE).saturating_add(time)
+    pub(crate) fn deadline_after(&self, duration: Duration) -> Duration {
+        (self.running_time() + TIME_SLICE).saturating_add(duration)
     }
 
     /// Replaces the job's time limit: it fails with `error` when its running time reaches
@@ -192,58 +194,60 @@ impl Pool {
         self.threads.is_contended()
     }
 
-    /// Runs `work` for at most `running_ms`. Time spent waiting for a thread does not count, but
+    /// Runs `work` for at most `timeout_ms`. Time spent waiting for a thread does not count, but
     /// has a limit of its own.
     pub(super) async fn run<T: Send + 'static>(
         self: &Arc<Self>,
-        running_ms: u64,
+        timeout_ms: u64,
         work: Work<T>,
         timeout_error: fn() -> RpcError,
     ) -> RpcResult<T> {
         let work: Work<Box<dyn Any + Send>> = Box::new(|cancel| Ok(Box::new(work(cancel)?)));
-        let result = self.run_erased(running_ms, work, timeout_error).await?;
+        let result = self.run_erased(timeout_ms, work, timeout_error).await?;
         Ok(*result.downcast().expect("the work returns a T"))
     }
 
-    /// [`Self::run`] without the result's type, so that the task and its timers are compiled only
-    /// once.
+    /// Implements [`Self::run`] with a type-erased result, so that the task and its timers are
+    /// compiled only once.
     async fn run_erased(
         self: &Arc<Self>,
-        running_ms: u64,
+        timeout_ms: u64,
         work: Work<Box<dyn Any + Send>>,
         timeout_error: fn() -> RpcError,
     ) -> RpcResult<Box<dyn Any + Send>> {
-        let wait = Duration::from_millis(RPC_THREAD_WAIT_MS);
-        let begin = async { (self.may_start.acquire().await, self.threads.acquire().await) };
-        let (started, thread) = timeout(wait, begin).await.map_err(|_| read_timeout_error())?;
+        let queue_timeout = Duration::from_millis(RPC_THREAD_WAIT_MS);
+        let acquire_permits =
+            async { (self.may_start.acquire().await, self.threads.acquire().await) };
+        let (start_permit, thread_permit) =
+            timeout(queue_timeout, acquire_permits).await.map_err(|_| read_timeout_error())?;
         let job = Arc::new(JobControl {
             signal: AtomicU8::new(CONTINUE),
             stopped: CancellationToken::new(),
             pool: self.clone(),
-            thread: Mutex::new(Some(thread)),
+            thread: Mutex::new(Some(thread_permit)),
             clock: Mutex::default(),
         });
         let _guard = CancelGuard(job.clone());
         let current = job.clone();
         // Both permits are released when the work has ended, not when its caller stops waiting.
         let mut task = self.runtime.spawn_blocking(move || {
-            let _permits = (started, ThreadGuard(&job));
+            let _permits = (start_permit, ThreadGuard(&job));
             work(&CancelToken(Some(job.clone())))
         });
         let mut waited = Duration::ZERO;
         loop {
             tokio::select! {
-                ended = &mut task => return ended.unwrap_or_else(|error| Err(join_error(error))),
+                joined = &mut task => return joined.unwrap_or_else(|error| Err(join_error(error))),
                 () = sleep(TIME_SLICE) => {}
             }
             if !current.is_running() {
                 waited += TIME_SLICE;
-                if waited >= wait {
+                if waited >= queue_timeout {
                     return Err(read_timeout_error());
                 }
                 continue;
             }
-            current.clock.lock().tick(running_ms, timeout_error)?;
+            current.clock.lock().tick(timeout_ms, timeout_error)?;
             if self.is_contended() {
                 current.signal.store(YIELD, Relaxed);
             }
@@ -261,10 +265,11 @@ impl Drop for CancelGuard {
     }
 }
 
-/// Boxed, so that the runtime's code for a task is not compiled again for each method.
+/// The closure that a job runs. It is boxed, so that the runtime's code for a task is not compiled
+/// again for each method.
 type Work<T> = Box<dyn FnOnce(&CancelToken) -> RpcResult<T> + Send>;
 
-/// Frees the thread, also where the work panics.
+/// Releases a job's thread permit on drop, even if the job panics.
 struct ThreadGuard<'a>(&'a JobControl);
 
 impl Drop for ThreadGuard<'_> {
@@ -281,12 +286,12 @@ fn join_error(error: JoinError) -> RpcError {
     RpcError::internal("the node is shutting down")
 }
 
-/// The panic itself is on standard error.
+/// Returns the error for a method that panicked. The panic message goes to standard error only.
 pub(super) fn panic_error() -> RpcError {
     RpcError::internal("method handler crashed")
 }
 
-/// geth's code and text for a request that took too long.
+/// Returns geth's error for a request that timed out.
 pub(crate) fn read_timeout_error() -> RpcError {
     RpcError::new(UNAVAILABLE, "request timed out")
 }

@@ -7,7 +7,7 @@ use std::{
 };
 use tokio::{sync::oneshot, time::sleep};
 
-/// Works until it is to stop.
+/// Busy-loops until the job is cancelled.
 fn spin(cancel: &CancelToken) -> RpcResult<()> {
     while !cancel.is_set() {
         std::hint::spin_loop();
@@ -18,17 +18,17 @@ fn spin(cancel: &CancelToken) -> RpcResult<()> {
 #[tokio::test]
 async fn call_is_cancelled_when_its_caller_is_dropped() {
     let workers = Workers::new(Handle::current(), 1, 1);
-    let (stopped, heard) = oneshot::channel();
+    let (stopped_sender, stopped_receiver) = oneshot::channel();
     let mut call = Box::pin(workers.call(move |cancel| {
         spin(cancel)?;
-        let _nobody_listens = stopped.send(());
+        let _receiver_dropped = stopped_sender.send(());
         Ok(())
     }));
     assert!(futures::poll!(&mut call).is_pending());
     drop(call);
-    heard.await.expect("the work ends");
-    // And its thread is free again.
-    assert!(workers.call(|_| Ok(7)).await.is_ok_and(|answer| answer == 7));
+    stopped_receiver.await.expect("the work ends");
+    // The cancelled call's thread is free again.
+    assert!(workers.call(|_| Ok(7)).await.is_ok_and(|result| result == 7));
 }
 
 #[tokio::test]
@@ -73,12 +73,12 @@ async fn cancelled_jobs_stop_waiting_for_a_script_host_or_a_lock() {
     let mutex = Arc::new(Mutex::new(()));
     std::mem::forget(mutex.lock());
     for waits_for_host in [true, false] {
-        let same = workers.clone();
+        let shared_workers = workers.clone();
         let mutex = mutex.clone();
         let (ended, result) = oneshot::channel();
         let mut call = Box::pin(workers.call(move |cancel| {
             let waited = if waits_for_host {
-                same.script_host_permit(cancel).map(drop)
+                shared_workers.script_host_permit(cancel).map(drop)
             } else {
                 cancel.lock(&mutex).map(drop)
             };
@@ -109,8 +109,8 @@ async fn queued_traces_leave_room_for_a_call_to_start() {
 async fn call_that_waits_for_a_script_host_frees_its_thread() {
     let workers = Workers::new(Handle::current(), 1, 1);
     let only_permit = workers.script_host_permit(&CancelToken::NEVER).expect("none is taken");
-    let same = workers.clone();
-    let script = workers.call(move |cancel| same.script_host_permit(cancel).map(drop));
+    let shared_workers = workers.clone();
+    let script = workers.call(move |cancel| shared_workers.script_host_permit(cancel).map(drop));
     let release = workers.call(move |_| {
         drop(only_permit);
         Ok(())
@@ -142,15 +142,15 @@ async fn job_that_waits_for_a_lock_lets_the_yielding_holder_resume() {
 #[tokio::test]
 async fn slow_read_times_out_and_is_cancelled() {
     let workers = Workers::new(Handle::current(), 1, 1);
-    let (stopped, heard) = oneshot::channel();
+    let (stopped_sender, stopped_receiver) = oneshot::channel();
     let work = move |cancel: &CancelToken| {
         spin(cancel)?;
-        let _nobody_listens = stopped.send(());
+        let _receiver_dropped = stopped_sender.send(());
         Ok(())
     };
     let read = workers.reads[0].run(5, Box::new(work), read_timeout_error).await;
     assert_eq!(read.expect_err("timed out").parts(), (-32002, "request timed out"));
-    heard.await.expect("the work ends");
+    stopped_receiver.await.expect("the work ends");
 }
 
 #[tokio::test]
@@ -158,7 +158,8 @@ async fn long_calls_yield_to_short_calls_without_losing_their_time_budget() {
     let workers = Workers::new(Handle::current(), 1, 1);
     let long = || workers.calls.run(400, Box::new(spin), timeout_error);
     let short = async {
-        // The long ones have the thread, and each would keep it for its whole time.
+        // The long calls occupy the thread, and without yielding each would keep it until its
+        // timeout.
         for _ in 0..3 {
             sleep(TIME_SLICE).await;
             workers.call(|_| Ok(())).await.expect("its turn comes");
@@ -189,8 +190,8 @@ async fn short_reads_run_inline_and_leave_one_thread_free() {
     let _all = workers.short_reads.try_acquire().expect("one of two threads may read");
     assert!(workers.short_read(thread).await.is_ok_and(|thread| thread.is_none()));
     drop(_all);
-    let broken = workers.short_read(|| -> RpcResult<Option<()>> { panic!("as asked for") }).await;
-    let error = broken.expect_err("panicked");
+    let panicked = workers.short_read(|| -> RpcResult<Option<()>> { panic!("as asked for") }).await;
+    let error = panicked.expect_err("panicked");
     assert_eq!(error.parts(), (INTERNAL, "method handler crashed"));
     assert_eq!(workers.short_reads.available_permits(), 1);
 }
@@ -198,8 +199,8 @@ async fn short_reads_run_inline_and_leave_one_thread_free() {
 #[tokio::test]
 async fn handler_panic_becomes_an_error_response() {
     let workers = Workers::new(Handle::current(), 1, 1);
-    let broken = workers.read(|| -> RpcResult<()> { panic!("as asked for by the test") }).await;
-    let error = broken.expect_err("panicked");
+    let panicked = workers.read(|| -> RpcResult<()> { panic!("as asked for by the test") }).await;
+    let error = panicked.expect_err("panicked");
     assert_eq!(error.parts(), (INTERNAL, "method handler crashed"));
     assert!(workers.read(|| Ok(())).await.is_ok());
 }

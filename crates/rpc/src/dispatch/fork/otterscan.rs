@@ -23,19 +23,19 @@ use serde_json::{Value, json};
 const SELECTOR_TEXT_LEN: usize = 10;
 
 impl<S: Service> Fork<S> {
-    /// Serves the methods that name a block.
+    /// Serves the Otterscan methods that take a block.
     pub(super) async fn route_explorer_block(
         &self,
         base: &Base,
         wanted: ExplorerBlock,
         call: Call,
     ) -> Routed {
-        let forked = base.origin().number;
-        let named = &call.params[usize::from(wanted == ExplorerBlock::HasCode)];
-        let id = BlockId::deserialize(named)
-            .or_else(|_| Quantity::deserialize(named).map(|number| number.0.into()));
+        let fork_block = base.origin().number;
+        let block_param = &call.params[usize::from(wanted == ExplorerBlock::HasCode)];
+        let id = BlockId::deserialize(block_param)
+            .or_else(|_| Quantity::deserialize(block_param).map(|number| number.0.into()));
         let Ok(id) = id else { return Ok(None) };
-        let Some(number) = self.number_of(base, id).await?.filter(|number| *number <= forked)
+        let Some(number) = self.number_of(base, id).await?.filter(|number| *number <= fork_block)
         else {
             return Ok(None);
         };
@@ -44,7 +44,7 @@ impl<S: Service> Fork<S> {
         };
         let result = match wanted {
             // The state at the forked block is this chain's.
-            ExplorerBlock::HasCode if number == forked => return Ok(None),
+            ExplorerBlock::HasCode if number == fork_block => return Ok(None),
             ExplorerBlock::HasCode => {
                 json!(
                     fetch(base, "eth_getCode", json!([call.params[0], U64::from(number)])).await?
@@ -55,7 +55,7 @@ impl<S: Service> Fork<S> {
                 without(block(false).await?, &["transactions", "uncles", "withdrawals"])
             }
             ExplorerBlock::Transactions => {
-                let paging = [1, 2].map(|at| Quantity::deserialize(&call.params[at]).ok());
+                let paging = [1, 2].map(|index| Quantity::deserialize(&call.params[index]).ok());
                 let [Some(page), Some(size)] = paging else { return Ok(None) };
                 transactions_page(base, block(true).await?, page.0, size.0).await?
             }
@@ -64,7 +64,8 @@ impl<S: Service> Fork<S> {
         raw_json(&result).map(Some)
     }
 
-    /// Serves the methods that name a transaction, from its `trace_transaction`.
+    /// Serves the Otterscan methods that take a transaction hash, from the upstream's
+    /// `trace_transaction`.
     pub(super) async fn route_explorer_trace(
         &self,
         base: &Base,
@@ -139,11 +140,12 @@ async fn transactions_page(
     let mut receipts = receipts(base, &block, range.clone()).await?;
     let timestamp = U64::deserialize(&block["timestamp"]).ok().map(|time| time.to::<u64>());
     for receipt in receipts.iter_mut().filter(|receipt| receipt.is_object()) {
-        (receipt["logs"], receipt["logsBloom"]) = (Value::Null, Value::Null);
+        receipt["logs"] = Value::Null;
+        receipt["logsBloom"] = Value::Null;
         receipt["timestamp"] = json!(timestamp);
     }
-    let mut shown = transactions(&block)[range].to_vec();
-    for tx in &mut shown {
+    let mut page_transactions = transactions(&block)[range].to_vec();
+    for tx in &mut page_transactions {
         // The page shows only the function's selector.
         if let Some(selector) =
             tx["input"].as_str().and_then(|input| input.get(..SELECTOR_TEXT_LEN))
@@ -151,7 +153,8 @@ async fn transactions_page(
             tx["input"] = json!(selector);
         }
     }
-    (block["transactions"], block["transactionCount"]) = (json!(shown), json!(count));
+    block["transactions"] = json!(page_transactions);
+    block["transactionCount"] = json!(count);
     Ok(json!({ "fullblock": block, "receipts": receipts }))
 }
 

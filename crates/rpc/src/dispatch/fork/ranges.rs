@@ -1,6 +1,6 @@
-//! Methods over a range of blocks. The range is cut at the forked block, and the upstream's part
-//! comes first. If either part fails, the call fails; only a fee history may be shorter than
-//! requested.
+//! Fork routing of methods that take a block range. The range is split at the forked block, and the
+//! upstream's part comes first. If either part fails, the call fails; only a fee history may be
+//! shorter than requested.
 
 use super::{Fork, Routed, Service};
 use crate::{
@@ -29,12 +29,12 @@ pub(super) struct OldFilter {
 
 impl<S: Service> Fork<S> {
     pub(super) async fn route_range(&self, base: &Base, route: RangeRoute, call: Call) -> Routed {
-        let first = call.params[0].clone();
+        let first_param = call.params[0].clone();
         match route {
             RangeRoute::FeeHistory => self.fee_history(base, call).await,
-            RangeRoute::NewFilter => self.new_filter(base, first).await,
+            RangeRoute::NewFilter => self.new_filter(base, first_param).await,
             RangeRoute::FilterLogs => {
-                let Some(OldFilter { criteria, .. }) = self.old_filter(&first) else {
+                let Some(OldFilter { criteria, .. }) = self.old_filter(&first_param) else {
                     return Ok(None);
                 };
                 // Fails if the filter has expired.
@@ -43,9 +43,9 @@ impl<S: Service> Fork<S> {
             }
             RangeRoute::FilterChanges => self.first_poll(base, call).await,
             // Only for logs may `pending` name the head.
-            RangeRoute::Traces if first["fromBlock"] == "pending" => Ok(None),
+            RangeRoute::Traces if first_param["fromBlock"] == "pending" => Ok(None),
             RangeRoute::Logs | RangeRoute::Traces => {
-                self.join_lists(base, &call.method, first).await
+                self.join_lists(base, &call.method, first_param).await
             }
         }
     }
@@ -66,19 +66,21 @@ impl<S: Service> Fork<S> {
         let Some((from, to)) = self.old_range(base, &criteria) else { return Ok(None) };
         criteria["fromBlock"] = json!(U64::from(from));
         criteria["toBlock"] = json!(U64::from(to.min(base.origin().number)));
-        let old = base.call_cached(Call::new("eth_getLogs", json!([criteria])), |_| true).await?;
-        let mut logs: Vec<Box<RawValue>> = decode(old.get())?;
+        let upstream_part =
+            base.call_cached(Call::new("eth_getLogs", json!([criteria])), |_| true).await?;
+        let mut logs: Vec<Box<RawValue>> = decode(upstream_part.get())?;
         logs.extend(self.local::<Vec<_>>(call).await?);
         self.old_filters.lock().iter_mut().for_each(|filter| filter.is_polled |= filter.id == id);
         raw_json(&logs).map(Some)
     }
 
-    /// Serves `eth_getLogs` and `trace_filter`.
+    /// Serves `eth_getLogs` and `trace_filter` by concatenating the upstream's and the local
+    /// results.
     async fn join_lists(&self, base: &Base, method: &str, filter: Value) -> Routed {
-        let forked = base.origin().number;
+        let fork_block = base.origin().number;
         if let Ok(hash) = B256::deserialize(&filter["blockHash"]) {
             return match self.number_of(base, BlockId::hash(hash)).await? {
-                Some(number) if number <= forked => {
+                Some(number) if number <= fork_block => {
                     Ok(Some(base.call_cached(Call::new(method, json!([filter])), |_| true).await?))
                 }
                 _ => Ok(None),
@@ -87,22 +89,26 @@ impl<S: Service> Fork<S> {
         let Some((from, to)) = self.old_range(base, &filter) else { return Ok(None) };
         let part = |from: u64, to: Value| {
             let mut filter = filter.clone();
-            (filter["fromBlock"], filter["toBlock"]) = (json!(U64::from(from)), to);
+            filter["fromBlock"] = json!(U64::from(from));
+            filter["toBlock"] = to;
             Call::new(method, json!([filter]))
         };
-        if to > forked && !(filter["after"].is_null() && filter["count"].is_null()) {
+        if to > fork_block && !(filter["after"].is_null() && filter["count"].is_null()) {
             return Err(RpcError::invalid_params(format!(
-                "a page cannot span block {forked}, at which this fork begins"
+                "a page cannot span block {fork_block}, at which this fork begins"
             )));
         }
-        let old = base.call_cached(part(from, json!(U64::from(to.min(forked)))), |_| true).await?;
-        if old.get().len() > self.response_bytes_max {
+        let upstream_part =
+            base.call_cached(part(from, json!(U64::from(to.min(fork_block)))), |_| true).await?;
+        if upstream_part.get().len() > self.response_bytes_max {
             // The response is refused for its size; it is not copied first.
-            return Ok(Some(old));
+            return Ok(Some(upstream_part));
         }
-        let mut items: Vec<Box<RawValue>> = decode(old.get())?;
-        if to.min(self.api.store.head_number()) > forked {
-            items.extend(self.local::<Vec<_>>(part(forked + 1, filter["toBlock"].clone())).await?);
+        let mut items: Vec<Box<RawValue>> = decode(upstream_part.get())?;
+        if to.min(self.api.store.head_number()) > fork_block {
+            items.extend(
+                self.local::<Vec<_>>(part(fork_block + 1, filter["toBlock"].clone())).await?,
+            );
         }
         raw_json(&items).map(Some)
     }
@@ -120,18 +126,19 @@ impl<S: Service> Fork<S> {
         (filter.is_object() && from <= to.min(base.origin().number)).then_some((from, to))
     }
 
-    /// The local filter covers only local blocks, so it begins at the forked block.
+    /// Installs a filter whose range includes pre-fork blocks. The local filter covers only local
+    /// blocks, so it starts at the forked block.
     async fn new_filter(&self, base: &Base, criteria: Value) -> Routed {
         let Some((_, to)) = self.old_range(base, &criteria) else { return Ok(None) };
         let mut local = criteria.clone();
-        let forked = base.origin().number;
+        let fork_block = base.origin().number;
         // Such a filter has the forked block's logs only while that is the head, and never in a
         // poll.
-        let begins_at_head = criteria["fromBlock"].is_null() || criteria["fromBlock"] == "latest";
-        if !begins_at_head {
-            local["fromBlock"] = json!(U64::from(forked));
+        let starts_at_head = criteria["fromBlock"].is_null() || criteria["fromBlock"] == "latest";
+        if !starts_at_head {
+            local["fromBlock"] = json!(U64::from(fork_block));
         }
-        if to < forked {
+        if to < fork_block {
             local["toBlock"] = local["fromBlock"].clone();
         }
         let id: Value = self.local(Call::new("eth_newFilter", json!([local]))).await?;
@@ -139,7 +146,7 @@ impl<S: Service> Fork<S> {
         if filters.len() == FORK_FILTER_COUNT_MAX {
             filters.pop_front();
         }
-        filters.push_back(OldFilter { id: id.clone(), criteria, is_polled: begins_at_head });
+        filters.push_back(OldFilter { id: id.clone(), criteria, is_polled: starts_at_head });
         raw_json(&id).map(Some)
     }
 
@@ -149,8 +156,8 @@ impl<S: Service> Fork<S> {
         let (Ok(count), Ok(newest)) = parsed else { return Ok(None) };
         let count = count.to::<u64>();
         let newest = self.number_of_tag(newest);
-        let forked = base.origin().number;
-        let local_count = newest.saturating_sub(forked);
+        let fork_block = base.origin().number;
+        let local_count = newest.saturating_sub(fork_block);
         if count <= local_count || newest > self.api.store.head_number() {
             return Ok(None);
         }
@@ -161,22 +168,24 @@ impl<S: Service> Fork<S> {
                 json!([U64::from(count), U64::from(newest), percentiles.unwrap_or(&json!([]))]),
             )
         };
-        let old = part(count - local_count, newest.min(forked));
-        if newest < forked {
-            return Ok(Some(base.call_cached(old, |_| true).await?));
+        let upstream_part = part(count - local_count, newest.min(fork_block));
+        if newest < fork_block {
+            return Ok(Some(base.call_cached(upstream_part, |_| true).await?));
         }
-        let Ok(old) = base.call_cached_with(old, Retry::Brief, |_| true).await else {
+        let Ok(upstream_part) = base.call_cached_with(upstream_part, Retry::Brief, |_| true).await
+        else {
             // Clients estimate fees from this, so it must work without the upstream. The forked
             // block's header is local.
             return self.local(part(local_count + 1, newest)).await.map(Some);
         };
-        // The local part is asked for even without a block, since the fee after the forked block is
+        // The local part is requested even without a block, since the fee after the forked block is
         // this chain's.
-        let new: Value = self.local(part(local_count.max(1), newest)).await?;
-        let mut history: Value = decode(old.get())?;
+        let local_part: Value = self.local(part(local_count.max(1), newest)).await?;
+        let mut history: Value = decode(upstream_part.get())?;
         let repeated = usize::from(local_count == 0);
         for (key, list) in history.as_object_mut().into_iter().flatten() {
-            let (Some(list), Some(later)) = (list.as_array_mut(), new[key].as_array()) else {
+            let (Some(list), Some(later)) = (list.as_array_mut(), local_part[key].as_array())
+            else {
                 continue;
             };
             if key.starts_with("baseFee") {

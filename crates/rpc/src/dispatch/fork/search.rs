@@ -13,7 +13,7 @@ use blockraft_upstream::{Base, Call};
 use serde::{Deserialize, Serialize};
 use serde_json::{json, value::RawValue};
 
-/// The result of a search, the newest transaction first.
+/// One page of an Otterscan address search, with the newest transaction first.
 #[derive(Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Page {
@@ -45,7 +45,7 @@ impl<S: Service> Fork<S> {
         else {
             return Ok(None);
         };
-        let forked = base.origin().number;
+        let fork_block = base.origin().number;
         let search = |block: u64, found: usize| {
             Call::new(&call.method, json!([address, block, size.saturating_sub(found as u64)]))
         };
@@ -55,8 +55,8 @@ impl<S: Service> Fork<S> {
             if !newer.last_page {
                 return raw_json(&newer).map(Some);
             }
-            let below = if block == 0 { forked + 1 } else { block.min(forked + 1) };
-            // A full page asks for one transaction, to learn whether it is the last page.
+            let below = if block == 0 { fork_block + 1 } else { block.min(fork_block + 1) };
+            // A full page still requests one transaction, to learn whether it is the last page.
             let found = newer.txs.len().min(size.saturating_sub(1) as usize);
             return raw_json(&match old_page(base, search(below, found)).await? {
                 Some(older) if is_full(&newer) => Page { last_page: older.txs.is_empty(), ..newer },
@@ -65,7 +65,7 @@ impl<S: Service> Fork<S> {
             })
             .map(Some);
         }
-        if block >= forked {
+        if block >= fork_block {
             return Ok(None);
         }
         let Some(older) = old_page(base, search(block, 0)).await? else { return Ok(None) };
@@ -73,7 +73,7 @@ impl<S: Service> Fork<S> {
             return raw_json(&older).map(Some);
         }
         let found = older.txs.len().min(size.saturating_sub(1) as usize);
-        let newer: Page = self.local(search(forked, found)).await?;
+        let newer: Page = self.local(search(fork_block, found)).await?;
         raw_json(&if is_full(&older) {
             Page { first_page: newer.txs.is_empty(), ..older }
         } else {

@@ -1,5 +1,5 @@
-//! The blobs of recent transactions. Blocks do not carry them, so they are kept as the transactions
-//! pass through the pool.
+//! The blobs of recent transactions. Blocks do not carry them, so they are retained as the
+//! transactions pass through the pool.
 
 use crate::{
     context::api::Api,
@@ -17,10 +17,10 @@ use parking_lot::Mutex;
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 use tokio::sync::broadcast::{Receiver, error::TryRecvError};
 
-/// Time between two reads of the pool's arrivals while no client asks.
+/// The interval at which new pool transactions are read while no client requests blobs.
 const READ_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Transactions with their blobs. The oldest are evicted.
+/// A cache of recent blob transactions with their sidecars. The oldest are evicted.
 #[derive(Debug)]
 pub(crate) struct Blobs(Mutex<Kept>);
 
@@ -37,11 +37,11 @@ pub(super) fn register(module: &mut Module) {
         "anvil_getBlobByHash",
         LOCAL_READ,
         |blobs: &Arc<Blobs>, api, (hash,): (B256,)| {
-            let place =
+            let blob_index =
                 |tx: &Transaction| tx.blob_versioned_hashes()?.iter().position(|h| *h == hash);
-            let found = blobs.find(api, |tx| place(tx).is_some())?;
+            let found = blobs.find(api, |tx| blob_index(tx).is_some())?;
             Ok(found.and_then(|tx| {
-                Some(Bytes::copy_from_slice(blobs_of(&tx).get(place(&tx)?)?.as_slice()))
+                Some(Bytes::copy_from_slice(blobs_of(&tx).get(blob_index(&tx)?)?.as_slice()))
             }))
         },
     );
@@ -57,11 +57,16 @@ pub(super) fn register(module: &mut Module) {
 
 impl Blobs {
     pub(crate) fn new(api: &Api) -> Self {
-        let arrivals = api.pending.subscribe();
-        Self(Mutex::new(Kept { arrivals, transactions: VecDeque::new(), bytes: 0 }))
+        let pending_receiver = api.pending.subscribe();
+        Self(Mutex::new(Kept {
+            arrivals: pending_receiver,
+            transactions: VecDeque::new(),
+            bytes: 0,
+        }))
     }
 
-    /// Reads the arrivals regularly, for as long as it is polled: their channel would drop them.
+    /// Reads new pool transactions periodically, so that their channel does not drop them. Never
+    /// returns.
     pub(crate) async fn keep_current(self: Arc<Self>) {
         loop {
             tokio::time::sleep(READ_INTERVAL).await;
@@ -69,23 +74,23 @@ impl Blobs {
         }
     }
 
-    /// Returns the blobs of a transaction; `None` if they are not kept.
+    /// Returns the blobs of a transaction; `None` if they are not retained.
     pub(crate) fn of_transaction(&self, hash: &B256) -> Option<Vec<Bytes>> {
-        let mut kept = self.0.lock();
-        kept.read_arrivals();
-        let tx = kept.transactions.iter().rev().find(|tx| tx.tx_hash() == hash)?;
+        let mut retained = self.0.lock();
+        retained.read_arrivals();
+        let tx = retained.transactions.iter().rev().find(|tx| tx.tx_hash() == hash)?;
         Some(blobs_of(tx).iter().map(|blob| Bytes::copy_from_slice(blob.as_slice())).collect())
     }
 
-    /// Returns the newest wanted transaction that is in a block.
+    /// Returns the newest mined transaction that satisfies the predicate.
     fn find(
         &self,
         api: &Api,
         is_wanted: impl Fn(&Transaction) -> bool,
     ) -> RpcResult<Option<Transaction>> {
-        let mut kept = self.0.lock();
-        kept.read_arrivals();
-        for tx in kept.transactions.iter().rev().filter(|tx| is_wanted(tx)) {
+        let mut retained = self.0.lock();
+        retained.read_arrivals();
+        for tx in retained.transactions.iter().rev().filter(|tx| is_wanted(tx)) {
             if api.store.transaction(tx.tx_hash())?.is_some() {
                 return Ok(Some(tx.clone()));
             }
@@ -97,12 +102,12 @@ impl Blobs {
 impl Kept {
     fn read_arrivals(&mut self) {
         loop {
-            let arrived = match self.arrivals.try_recv() {
-                Ok(arrived) => arrived,
+            let batch = match self.arrivals.try_recv() {
+                Ok(batch) => batch,
                 Err(TryRecvError::Lagged(_)) => continue,
                 Err(TryRecvError::Empty | TryRecvError::Closed) => return,
             };
-            for tx in arrived.iter().filter(|tx| !blobs_of(tx).is_empty()) {
+            for tx in batch.iter().filter(|tx| !blobs_of(tx).is_empty()) {
                 self.bytes += blobs_of(tx).len() * BYTES_PER_BLOB;
                 self.transactions.push_back(tx.clone());
             }

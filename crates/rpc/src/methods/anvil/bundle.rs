@@ -25,7 +25,8 @@ use serde_json::{Value, json};
 /// The default time between the state's block and the bundle's.
 const BLOCK_SECONDS: u64 = 12;
 
-/// The transactions, and the fields in which their block differs from the state's.
+/// The parameter of `eth_callBundle`: the transactions, and the header fields in which their block
+/// differs from the state's block.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Bundle {
@@ -125,9 +126,9 @@ impl Bundle {
 #[derive(Default)]
 struct Payment {
     gas: u64,
-    /// Priority fees.
+    /// The sum of the priority fees.
     fees: U256,
-    /// Priority fees and direct transfers.
+    /// The sum of the priority fees and of direct value transfers.
     received: U256,
 }
 

@@ -10,10 +10,10 @@ use alloy_primitives::hex;
 use alloy_sol_types::{Panic, Revert, SolError, SolValue};
 use revm::context::result::HaltReason;
 
-/// EIP-1474: the transaction is rejected.
+/// The error code for a rejected transaction (EIP-1474).
 pub(super) const REJECTED: i32 = -32003;
 
-/// Returns anvil's error for a cause; `None` where geth's is used.
+/// Returns anvil's error for an error kind; `None` where geth's is used.
 pub(super) fn render(api: &Api, kind: &ErrorKind) -> Option<RpcError> {
     let (code, text) = match kind {
         ErrorKind::Other

@@ -21,9 +21,9 @@ use revm::{
     primitives::hardfork::SpecId,
 };
 
-/// Gas of a plain transfer.
+/// The gas cost of a plain value transfer.
 const TRANSFER_GAS: u64 = 21_000;
-/// No precompile has a higher address.
+/// An upper bound on the addresses of precompiles.
 const PRECOMPILE_MAX: Address = Address::new({
     let mut bytes = [0; 20];
     bytes[18] = 1;
@@ -37,7 +37,7 @@ pub(super) fn estimate_gas(api: &Api, params: CallParams, cancel: &CancelToken) 
     let mut simulation =
         Simulation::at(api, block, (state.clone(), block_overrides.clone()), cancel)?;
     if simulation.env.cfg_env.spec >= SpecId::AMSTERDAM {
-        // Even a transfer has no fixed price there.
+        // From Amsterdam on, even a value transfer has no fixed gas cost.
         drop(simulation);
         let block = if block.is_latest() { BlockId::pending() } else { block };
         return eth::estimate::estimate_gas(
@@ -93,20 +93,21 @@ fn is_plain_transfer(
     request: &TransactionRequest,
 ) -> RpcResult<bool> {
     let Some(TxKind::Call(to)) = request.to else { return Ok(false) };
-    let is_bare = request.input.input().is_none_or(|input| input.is_empty())
+    let has_no_payload = request.input.input().is_none_or(|input| input.is_empty())
         && request.authorization_list.is_none()
         && request.access_list.is_none()
         && request.blob_versioned_hashes.is_none();
     let account = simulation.account(to)?;
     let may_be_precompile = !to.is_zero() && to <= PRECOMPILE_MAX;
-    Ok(is_bare && !may_be_precompile && account.is_empty_code_hash())
+    Ok(has_no_payload && !may_be_precompile && account.is_empty_code_hash())
 }
 
 /// Returns the most gas that the sender can pay for.
 fn allowance(simulation: &mut Simulation<'_>, request: &TransactionRequest) -> RpcResult<u64> {
     let price = fee_cap(request);
     let Some(sender) = request.from.filter(|_| !price.is_zero()) else { return Ok(u64::MAX) };
-    let left = simulation.account(sender)?.balance.checked_sub(request.value.unwrap_or_default());
-    let left = left.ok_or_else(RpcError::unaffordable_transfer)?;
-    Ok((left / price).saturating_to())
+    let remaining_balance =
+        simulation.account(sender)?.balance.checked_sub(request.value.unwrap_or_default());
+    let remaining_balance = remaining_balance.ok_or_else(RpcError::unaffordable_transfer)?;
+    Ok((remaining_balance / price).saturating_to())
 }

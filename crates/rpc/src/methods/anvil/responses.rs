@@ -15,7 +15,7 @@ use std::sync::Arc;
 /// Returns anvil's form of a method's result; `None` if it is the same.
 type Amend = fn(&Api, &str) -> Option<Box<RawValue>>;
 
-/// The fields of an object in their order, which snapshots in test suites compare.
+/// The fields of a JSON object. They keep their order, which snapshots in test suites compare.
 type Fields = IndexMap<String, Box<RawValue>>;
 
 /// The order of a block's fields in anvil. geth sorts them by name.
@@ -38,20 +38,23 @@ const AMENDMENTS: [(&str, Amend); 9] = [
 
 /// Returns the method with anvil's errors, and with the fields that anvil adds to its result.
 pub(super) fn translated(api: &Arc<Api>, name: &str, method: MethodCallback) -> MethodCallback {
-    let amend = AMENDMENTS.iter().find(|(amended, _)| *amended == name).map(|(_, amend)| *amend);
+    let rewrite = AMENDMENTS
+        .iter()
+        .find(|(rewritten_method, _)| *rewritten_method == name)
+        .map(|(_, rewrite)| *rewrite);
     let api = api.clone();
     match method {
         MethodCallback::Sync(call) => {
             MethodCallback::Sync(Arc::new(move |id, params, bytes_max, extensions| {
                 let response = call(id.clone(), params, bytes_max, extensions);
-                translate(&api, response, amend, (id, bytes_max))
+                translate(&api, response, rewrite, id, bytes_max)
             }))
         }
         MethodCallback::Async(call) => {
             MethodCallback::Async(Arc::new(move |id, params, connection, bytes_max, extensions| {
                 let api = api.clone();
                 let response = call(id.clone(), params, connection, bytes_max, extensions);
-                async move { translate(&api, response.await, amend, (id, bytes_max)) }.boxed()
+                async move { translate(&api, response.await, rewrite, id, bytes_max) }.boxed()
             }))
         }
         subscription => subscription,
@@ -61,8 +64,9 @@ pub(super) fn translated(api: &Arc<Api>, name: &str, method: MethodCallback) -> 
 fn translate(
     api: &Api,
     response: MethodResponse,
-    amend: Option<Amend>,
-    (id, bytes_max): (Id<'_>, usize),
+    rewrite: Option<Amend>,
+    id: Id<'_>,
+    bytes_max: usize,
 ) -> MethodResponse {
     #[derive(Deserialize)]
     struct Parts<'a> {
@@ -74,11 +78,11 @@ fn translate(
             response.extensions().get::<ErrorKind>().and_then(|kind| errors::render(api, kind));
         return error.map_or(response, |error| MethodResponse::error(id, error));
     }
-    let amended = amend.and_then(|amend| {
-        let parts: Parts<'_> = serde_json::from_str(response.as_json().get()).ok()?;
-        amend(api, parts.result?.get())
+    let rewritten = rewrite.and_then(|rewrite| {
+        let decoded: Parts<'_> = serde_json::from_str(response.as_json().get()).ok()?;
+        rewrite(api, decoded.result?.get())
     });
-    amended.map_or(response, |amended| Responder::new(id, bytes_max).respond(Ok(amended)))
+    rewritten.map_or(response, |rewritten| Responder::new(id, bytes_max).respond(Ok(rewritten)))
 }
 
 /// Returns a field; `None` if it is absent or null.
@@ -86,14 +90,14 @@ fn field<T: DeserializeOwned>(fields: &Fields, name: &str) -> Option<T> {
     serde_json::from_str(fields.get(name)?.get()).ok()
 }
 
-/// Sets a field in its place. A new one goes before the field `next`, or to the end.
+/// Sets a field, keeping its position. A new field goes before the field `next`, or to the end.
 fn set(fields: &mut Fields, name: &str, value: impl Serialize, next: Option<&str>) {
     let value = to_raw_value(&value).expect("a number is JSON");
-    let place = fields.get_index_of(name).or_else(|| fields.get_index_of(next?));
-    fields.insert_before(place.unwrap_or(fields.len()), name.to_owned(), value);
+    let index = fields.get_index_of(name).or_else(|| fields.get_index_of(next?));
+    fields.insert_before(index.unwrap_or(fields.len()), name.to_owned(), value);
 }
 
-/// Adds the time of their block and its price of blob gas to one receipt or several.
+/// Adds the block's timestamp and blob gas price to a receipt or a list of receipts.
 fn receipts(api: &Api, result: &str) -> Option<Box<RawValue>> {
     let is_list = result.starts_with('[');
     let mut receipts: Vec<Fields> = if is_list {
@@ -115,6 +119,7 @@ fn receipts(api: &Api, result: &str) -> Option<Box<RawValue>> {
     if is_list { to_raw_value(&receipts) } else { to_raw_value(&receipts[0]) }.ok()
 }
 
+/// Adds `totalDifficulty` to a post-merge block, and sorts the fields in anvil's order.
 fn block(_: &Api, result: &str) -> Option<Box<RawValue>> {
     let mut block: Fields = serde_json::from_str(result).ok()?;
     if field(&block, "difficulty") == Some(U64::ZERO) {
@@ -126,8 +131,8 @@ fn block(_: &Api, result: &str) -> Option<Box<RawValue>> {
     to_raw_value(&block).ok()
 }
 
-/// Gives a transaction in the pool the price that it would pay in the next block, and not its fee
-/// cap.
+/// Sets a pooled transaction's `gasPrice` to the price that it would pay in the next block, instead
+/// of its fee cap.
 fn pooled_price(api: &Api, result: &str) -> Option<Box<RawValue>> {
     let mut tx: Fields = serde_json::from_str(result).ok()?;
     if field::<B256>(&tx, "blockHash").is_some() {
@@ -140,11 +145,11 @@ fn pooled_price(api: &Api, result: &str) -> Option<Box<RawValue>> {
     to_raw_value(&tx).ok()
 }
 
-/// Writes addresses in lower case.
+/// Converts the addresses in a `txpool_` result to lower case.
 fn pool(_: &Api, result: &str) -> Option<Box<RawValue>> {
     let mut pool: Value = serde_json::from_str(result).ok()?;
-    let halves = pool.as_object_mut()?.values_mut();
-    for senders in halves.filter_map(Value::as_object_mut) {
+    let subpools = pool.as_object_mut()?.values_mut();
+    for senders in subpools.filter_map(Value::as_object_mut) {
         for (sender, mut by_nonce) in std::mem::take(senders) {
             for entry in by_nonce.as_object_mut().into_iter().flat_map(Map::values_mut) {
                 if let Value::String(summary) = entry {

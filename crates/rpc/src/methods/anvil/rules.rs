@@ -44,7 +44,7 @@ pub(super) fn options(store: &Store) -> Option<AnvilOptions> {
     }
 }
 
-/// Returns the rules of a server for this chain.
+/// Returns the RPC rules that the chain's dialect selects.
 pub(crate) fn rules(store: &Store) -> RpcRules {
     options(store).map_or(RpcRules::STANDARD, |_| ANVIL)
 }

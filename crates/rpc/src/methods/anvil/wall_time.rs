@@ -14,9 +14,16 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use tokio::sync::broadcast::error::RecvError;
 
-/// The hash of the head, and the time at which it was first seen in milliseconds since 1970.
+/// Records the wall-clock time at which the head block was first seen.
 #[derive(Debug, Default)]
-pub(crate) struct WallTime(Mutex<(B256, u64)>);
+pub(crate) struct WallTime(Mutex<ObservedHead>);
+
+#[derive(Debug, Default)]
+struct ObservedHead {
+    hash: B256,
+    /// The time at which the block was first seen, in milliseconds since 1970.
+    first_seen_ms: u64,
+}
 
 pub(super) fn register(module: &mut Module) {
     module.add_with(
@@ -28,7 +35,7 @@ pub(super) fn register(module: &mut Module) {
 }
 
 impl WallTime {
-    /// Observes every new head, for as long as it is polled.
+    /// Records the wall-clock time of every new head. Never returns.
     pub(crate) async fn keep_current(self: Arc<Self>, api: Arc<Api>) {
         let mut heads = api.heads.subscribe();
         while self.observe(&api).is_ok() && !matches!(heads.recv().await, Err(RecvError::Closed)) {}
@@ -39,9 +46,9 @@ impl WallTime {
     fn observe(&self, api: &Api) -> RpcResult<u64> {
         let mut seen = self.0.lock();
         let head = api.store.head().hash();
-        if seen.0 != head {
-            *seen = (head, api.development()?.now_ms());
+        if seen.hash != head {
+            *seen = ObservedHead { hash: head, first_seen_ms: api.development()?.now_ms() };
         }
-        Ok(seen.1)
+        Ok(seen.first_seen_ms)
     }
 }

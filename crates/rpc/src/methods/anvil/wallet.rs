@@ -1,4 +1,4 @@
-//! How anvil completes, signs and takes transactions.
+//! anvil's variants of the methods that fill, sign and submit transactions.
 
 use super::{TIP_DEFAULT, estimate::estimate_gas, gas_price};
 use crate::{
@@ -34,8 +34,8 @@ pub(super) fn register_public(module: &mut Module) {
     module.add_async(
         SEND_RAW_SYNC,
         Replacement,
-        |api, (raw, wait): (Bytes, Option<Quantity>)| async move {
-            receipt_within(&api, send_raw(&api, raw).await?, wait_ms(wait)).await
+        |api, (raw, timeout): (Bytes, Option<Quantity>)| async move {
+            receipt_within(&api, send_raw(&api, raw).await?, wait_ms(timeout)).await
         },
     );
     // anvil does not check the conditions either.
@@ -52,17 +52,17 @@ pub(super) fn register(module: &mut Module) {
     module.add_async(
         "eth_sendTransactionSync",
         Replacement,
-        |api, (request, wait): (TransactionArgs, Option<Quantity>)| async move {
-            receipt_within(&api, api.send(request, false).await?, wait_ms(wait)).await
+        |api, (request, timeout): (TransactionArgs, Option<Quantity>)| async move {
+            receipt_within(&api, api.send(request, false).await?, wait_ms(timeout)).await
         },
     );
 }
 
 async fn sign_and_encode(api: Arc<Api>, (request,): (TransactionArgs,)) -> RpcResult<Bytes> {
-    let own = api.spec().chain_id;
-    if let Some(id) = request.fields().chain_id.filter(|id| *id != own) {
+    let chain_id = api.spec().chain_id;
+    if let Some(id) = request.fields().chain_id.filter(|id| *id != chain_id) {
         let text = format!(
-            "transaction-provided chain ID ({id}) does not match the signer's chain ID ({own})"
+            "transaction-provided chain ID ({id}) does not match the signer's chain ID ({chain_id})"
         );
         return Err(RpcError::invalid_params(text));
     }
@@ -94,10 +94,10 @@ async fn resend(
     api.send(request, false).await
 }
 
-/// Returns how long a receipt is waited for: 30 s, unless the client names less.
-fn wait_ms(asked: Option<Quantity>) -> u64 {
-    let asked_ms = asked.map(u64::from).filter(|ms| *ms > 0);
-    asked_ms.unwrap_or(u64::MAX).min(RPC_SYNC_TIMEOUT_MAX_MS)
+/// Returns the timeout for a receipt: 30 s, unless the client requests a shorter one.
+fn wait_ms(requested: Option<Quantity>) -> u64 {
+    let requested_ms = requested.map(u64::from).filter(|ms| *ms > 0);
+    requested_ms.unwrap_or(u64::MAX).min(RPC_SYNC_TIMEOUT_MAX_MS)
 }
 
 async fn send_raw(api: &Arc<Api>, raw: Bytes) -> RpcResult<B256> {
@@ -128,8 +128,8 @@ fn fill_transaction(
     Ok(json!({ "raw": raw, "tx": tx }))
 }
 
-/// Fills a request with anvil's defaults. One that cannot be estimated gets the gas of a block, and
-/// fails in that block.
+/// Fills a request with anvil's defaults. A request whose gas cannot be estimated gets the block
+/// gas limit, and fails in that block.
 pub(super) fn complete(
     api: &Api,
     mut request: TransactionRequest,
@@ -161,8 +161,8 @@ pub(super) fn complete(
         request.nonce = Some(api.pending_nonce(request.from.unwrap_or_default())?);
     }
     let price = gas_price(api)?;
-    let names_fees = request.max_fee_per_gas.or(request.max_priority_fee_per_gas).is_some();
-    if !names_fees
+    let has_dynamic_fees = request.max_fee_per_gas.or(request.max_priority_fee_per_gas).is_some();
+    if !has_dynamic_fees
         && (next.base_fee_per_gas.is_none() || matches!(request.transaction_type, Some(0 | 1)))
     {
         request.gas_price.get_or_insert(price);

@@ -1,4 +1,4 @@
-//! Names of functions and errors that many contracts share, and values as people read them.
+//! Signatures of common Solidity functions and errors, and the formatting of ABI values.
 
 use super::sanitize;
 use crate::error::revert_text;
@@ -6,7 +6,7 @@ use alloy_dyn_abi::{DynSolType, DynSolValue};
 use alloy_primitives::{Selector, hex, keccak256};
 use std::{collections::BTreeMap, sync::LazyLock};
 
-/// Functions of common standards and libraries.
+/// Signatures of the functions of common contract standards and libraries.
 const FUNCTIONS: [&str; 66] = [
     "acceptOwnership()",
     "addLiquidity(address,address,uint256,uint256,uint256,uint256,address,uint256)",
@@ -76,7 +76,7 @@ const FUNCTIONS: [&str; 66] = [
     "setNumber(uint256)",
 ];
 
-/// Errors of OpenZeppelin's contracts, which most projects build on.
+/// Signatures of the custom errors of OpenZeppelin's contracts, which most projects build on.
 const ERRORS: [&str; 34] = [
     "AccessControlBadConfirmation()",
     "AccessControlUnauthorizedAccount(address,bytes32)",
@@ -120,18 +120,18 @@ fn by_selector(signatures: &[&'static str]) -> Names {
     signatures.iter().map(|signature| (selector(signature), *signature)).collect()
 }
 
-/// The first four bytes of the signature's hash.
+/// Returns the selector of a signature: the first four bytes of its hash.
 pub(super) fn selector(signature: &str) -> Selector {
     Selector::from_slice(&keccak256(signature)[..4])
 }
 
-/// The function with this selector, if it is a common one.
+/// Returns the signature of the function with this selector, if it is a common function.
 pub(crate) fn function_name(selector: Selector) -> Option<&'static str> {
     static NAMES: LazyLock<Names> = LazyLock::new(|| by_selector(&FUNCTIONS));
     NAMES.get(&selector).copied()
 }
 
-/// Why a transaction reverted: a reason, a panic, or an error with its values.
+/// Formats revert data as a reason string, a panic, or a custom error with its arguments.
 pub(crate) fn revert_reason(output: &[u8]) -> String {
     static NAMES: LazyLock<Names> = LazyLock::new(|| by_selector(&ERRORS));
     let text = revert_text(output);
@@ -139,19 +139,22 @@ pub(crate) fn revert_reason(output: &[u8]) -> String {
         return sanitize(&text);
     }
     let error = output.split_first_chunk::<4>();
-    let known = error.and_then(|(selector, values)| {
+    let decoded = error.and_then(|(selector, values)| {
         let (name, types) = NAMES.get(selector)?.split_once('(')?;
         let types = DynSolType::parse(&format!("({types}")).ok()?;
         Some(format!("{name}{}", value_text(&types.abi_decode_params(values).ok()?)))
     });
-    let error = known.unwrap_or_else(|| hex::encode_prefixed(output));
+    let error = decoded.unwrap_or_else(|| hex::encode_prefixed(output));
     sanitize(&format!("{text}: {error}"))
 }
 
-/// A value as Solidity's users write it.
+/// Formats ABI values as a comma-separated list.
+fn format_abi_values(values: &[DynSolValue]) -> String {
+    values.iter().map(value_text).collect::<Vec<_>>().join(", ")
+}
+
+/// Formats an ABI value in Solidity's notation.
 pub(super) fn value_text(value: &DynSolValue) -> String {
-    let list =
-        |values: &[DynSolValue]| values.iter().map(value_text).collect::<Vec<_>>().join(", ");
     match value {
         DynSolValue::Bool(value) => value.to_string(),
         DynSolValue::Int(value, _) => value.to_string(),
@@ -162,10 +165,10 @@ pub(super) fn value_text(value: &DynSolValue) -> String {
         DynSolValue::FixedBytes(word, size) => hex::encode_prefixed(&word[..*size]),
         DynSolValue::Function(function) => function.to_string(),
         DynSolValue::Array(values) | DynSolValue::FixedArray(values) => {
-            format!("[{}]", list(values))
+            format!("[{}]", format_abi_values(values))
         }
         DynSolValue::Tuple(values) | DynSolValue::CustomStruct { tuple: values, .. } => {
-            format!("({})", list(values))
+            format!("({})", format_abi_values(values))
         }
     }
 }

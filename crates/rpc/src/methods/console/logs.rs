@@ -1,4 +1,5 @@
-//! `console.log` of Hardhat's and Foundry's contracts: calls to an address without code.
+//! Decodes the `console.log` calls of Hardhat's and Foundry's contracts, which go to an address
+//! without code.
 
 use super::{
     abi::{selector, value_text},
@@ -13,9 +14,9 @@ use revm::{
 };
 use std::{collections::BTreeMap, sync::LazyLock};
 
-/// `console.log` in ASCII.
+/// The address that receives `console.log` calls. Its last bytes spell that name in ASCII.
 const CONSOLE: Address = address!("000000000000000000636f6e736f6c652e6c6f67");
-/// Lines of one transaction or call.
+/// Maximum number of `console.log` lines collected for one transaction or call.
 const LOG_LINES_MAX: usize = 1_000;
 
 /// Collects the console log lines of a transaction.
@@ -38,7 +39,7 @@ impl<CTX: ContextTr> Inspector<CTX> for ConsoleLogs {
     }
 }
 
-/// The types of the arguments of every `log` function.
+/// The argument types of every `console.log` function, by selector.
 static LOGS: LazyLock<BTreeMap<Selector, DynSolType>> = LazyLock::new(|| {
     const KINDS: [&str; 4] = ["uint256", "string", "bool", "address"];
     let mut arguments = vec![String::new()];
@@ -92,7 +93,8 @@ fn read_log(input: &[u8]) -> Option<String> {
     Some(line)
 }
 
-/// Puts values in the places of `%s`, `%d`, `%i`, `%o` and `%x`, as JavaScript's console does.
+/// Substitutes values for `%s`, `%d`, `%i`, `%o` and `%x` in a format string, as JavaScript's
+/// console does.
 fn fill_in<'a>(format: &str, values: &mut impl Iterator<Item = &'a DynSolValue>) -> String {
     let mut text = String::new();
     let mut rest = format.chars().peekable();

@@ -23,13 +23,14 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use std::io::{self, BufWriter, IntoInnerError, Write};
 
-/// How often the accounts are read while blocks keep coming: the last reading counts.
+/// The maximum number of attempts to read all accounts while the head does not move. The last
+/// attempt is always accepted.
 const READ_COUNT_MAX: usize = 4;
-/// Bytes of a fork's base values in a dump.
+/// The maximum size of a fork's base values in a dump.
 const BASE_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 /// Serves `anvil_dumpState`. It refuses a state that `anvil_loadState` would refuse.
-pub(super) fn dump(api: &Api) -> RpcResult<Bytes> {
+pub(super) fn dump_state(api: &Api) -> RpcResult<Bytes> {
     let compress = || -> io::Result<Vec<u8>> {
         let gzip = GzEncoder::new(Vec::new(), Compression::fast());
         let mut out = BufWriter::new(Limited { gzip, json_bytes: 0 });
@@ -66,7 +67,7 @@ impl Write for Limited {
     }
 }
 
-/// Writes the JSON of the chain's state. The accounts are in memory meanwhile, and one block at a
+/// Writes the JSON of the chain's state. It holds all accounts in memory, but only one block at a
 /// time.
 pub(super) fn write(api: &Api, out: &mut dyn Write) -> io::Result<()> {
     let (head, mut state) = head_and_state(api).map_err(read_error)?;
@@ -77,7 +78,7 @@ pub(super) fn write(api: &Api, out: &mut dyn Write) -> io::Result<()> {
     }
     write!(out, r#"{{"block":{},"accounts":{{"#, block_environment(api, &head))?;
     write_accounts(out, state)?;
-    // The head is among the blocks at least: anvil refuses a state that lacks it.
+    // The blocks always include the head, because anvil refuses a state that lacks it.
     write!(out, r#"}},"best_block_number":{},"blocks":["#, head.number)?;
     let mut separator = "";
     for_each_block(api, &head, |block| {
@@ -87,7 +88,7 @@ pub(super) fn write(api: &Api, out: &mut dyn Write) -> io::Result<()> {
     separator = "";
     for_each_block(api, &head, |block| {
         (0..block.transactions.len())
-            .try_for_each(|at| write_item(out, &mut separator, &outcome(block, at)))
+            .try_for_each(|index| write_item(out, &mut separator, &outcome(block, index)))
     })?;
     write!(out, "]")?;
     if let Some(fork) = api.fork().map(SavedFork::from) {
@@ -98,8 +99,8 @@ pub(super) fn write(api: &Api, out: &mut dyn Write) -> io::Result<()> {
     write!(out, "}}")
 }
 
-/// Lists the accounts and slots that edits have cleared. On a fork, a value that is left out would
-/// be the upstream's again.
+/// Adds the accounts and slots that edits have cleared to `state`. On a fork, a value that is left
+/// out would be the upstream's again.
 fn keep_cleared_values(state: &mut MemoryState, edits: &StateDiff) {
     for AccountDiff { address, storage, .. } in &edits.accounts {
         state.accounts.entry(*address).or_default();
@@ -210,18 +211,18 @@ fn changes(api: &Api, number: u64) -> Result<Vec<AccountEdit>, StateError> {
     };
     let view = api.store.view_with(number, None)?;
     let edit = |AccountDiff { address, change, storage, .. }: AccountDiff| {
-        let now = view.account(address)?.unwrap_or_default();
+        let after = view.account(address)?.unwrap_or_default();
         let has_new_code = match change {
-            AccountChange::Set(before) => before.code_hash != now.code_hash,
-            AccountChange::Deleted => now.has_code(),
+            AccountChange::Set(before) => before.code_hash != after.code_hash,
+            AccountChange::Deleted => after.has_code(),
             AccountChange::Unchanged => false,
         };
-        let code = || if now.has_code() { view.code(now.code_hash) } else { Ok(Bytes::new()) };
+        let code = || if after.has_code() { view.code(after.code_hash) } else { Ok(Bytes::new()) };
         let slots = storage.iter().map(|old| Ok((old.slot, view.storage(address, old.slot)?)));
         Ok(AccountEdit {
             address,
-            nonce: Some(now.nonce),
-            balance: Some(now.balance),
+            nonce: Some(after.nonce),
+            balance: Some(after.balance),
             code: has_new_code.then(code).transpose()?,
             storage: slots.collect::<Result<_, StateError>>()?,
             ..AccountEdit::default()
@@ -252,7 +253,7 @@ fn outcome(block: &SealedBlock, index: usize) -> SavedOutcome {
     }
 }
 
-/// A header as revm's `BlockEnv`, which anvil saves.
+/// Returns a header as the JSON of revm's `BlockEnv`, which anvil saves.
 fn block_environment(api: &Api, header: &Header) -> Value {
     let blobs = api.spec().blob_params(header.timestamp).zip(header.excess_blob_gas);
     let blobs = blobs.map(|(params, excess)| {

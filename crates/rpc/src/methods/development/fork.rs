@@ -43,25 +43,25 @@ struct Forking {
 pub(crate) async fn reset(api: Arc<Api>, options: Value, command: Command) -> RpcResult<()> {
     let target = target_of(&options)?;
     let base = api.fork();
-    let is_lasting = base.as_ref().is_some_and(Base::is_lasting);
-    let stays = match (&target, &base) {
+    let is_persistent = base.as_ref().is_some_and(Base::is_lasting);
+    let keeps_origin = match (&target, &base) {
         // viem's plain `reset()` sends `forking` without fields.
         (None | Some(ForkTarget { url: None, number: None }), _)
-            if base.is_none() || is_lasting =>
+            if base.is_none() || is_persistent =>
         {
             true
         }
         (Some(ForkTarget { url, number }), Some(base)) => {
-            let is_present = |url: &String| {
+            let is_current_url = |url: &String| {
                 url.parse().is_ok_and(|url| base.upstream().urls().any(|known| *known == url))
             };
             *number == Some(base.origin().number)
                 && !base.is_orphaned()
-                && url.as_ref().is_none_or(is_present)
+                && url.as_ref().is_none_or(is_current_url)
         }
         _ => false,
     };
-    if stays {
+    if keeps_origin {
         return api.develop(command).await.map(drop);
     }
     let (genesis, base) = opener(&api)?

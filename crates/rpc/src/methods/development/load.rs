@@ -35,12 +35,12 @@ const GZIP: [u8; 2] = [0x1f, 0x8b];
 const RECORD_BYTES: usize = 128;
 
 /// Serves `anvil_loadState`.
-pub(super) async fn load(api: Arc<Api>, params: Deferred<(Bytes,)>) -> RpcResult<bool> {
+pub(super) async fn load_state(api: Arc<Api>, params: Deferred<(Bytes,)>) -> RpcResult<bool> {
     let state = api.workers.read(move || parse(params.parse()?.0)).await?;
     apply(&api, state).await.map(|_| true)
 }
 
-/// Indexes a state, compressed or not.
+/// Indexes a state dump, which may be compressed with gzip.
 fn parse(mut dump: Bytes) -> RpcResult<IndexedState> {
     let invalid = |error| RpcError::invalid_argument(0, error);
     if dump.starts_with(&GZIP) {
@@ -57,13 +57,14 @@ fn parse(mut dump: Bytes) -> RpcResult<IndexedState> {
     IndexedState::read(Cursor::new(dump)).map_err(invalid)
 }
 
-/// Loads a state. Returns whether the chain now has all of its history.
+/// Loads a saved state into the chain. Returns whether the chain now has all of its history.
 pub(super) async fn apply(api: &Arc<Api>, mut state: IndexedState) -> RpcResult<bool> {
-    let own = api.fork().map(SavedFork::from);
-    if let Some(saved) = state.index.fork.filter(|saved| Some(*saved) != own) {
-        let own = own.map_or_else(|| "no fork".to_owned(), |own| own.to_string());
+    let local_fork = api.fork().map(SavedFork::from);
+    if let Some(saved) = state.index.fork.filter(|saved| Some(*saved) != local_fork) {
+        let local_fork =
+            local_fork.map_or_else(|| "no fork".to_owned(), |local_fork| local_fork.to_string());
         return Err(RpcError::server(format!(
-            "the state is that of {saved}, and this chain is {own}"
+            "the state is that of {saved}, and this chain is {local_fork}"
         )));
     }
     if let Some(base) = api.fork().filter(|_| state.index.fork.is_some()) {
@@ -83,35 +84,35 @@ pub(super) async fn apply(api: &Arc<Api>, mut state: IndexedState) -> RpcResult<
     if saved.is_some() {
         loader = api.without_intervals(loader.advance(height, timestamp)).await?;
     }
-    let Loader { state, kept_count, .. } = loader;
+    let Loader { state, kept_count: restored_tx_count, .. } = loader;
     let mut index = state.index;
     if index.has_other_history {
         tracing::warn!("skipped unsupported history in the state dump; all accounts were loaded");
     }
     let reader = api.clone();
     let accounts = take(&mut index.accounts);
-    for part in blocking(move || final_edits(&reader, accounts)).await? {
-        api.edit(part).await?;
+    for batch in blocking(move || final_edits(&reader, accounts)).await? {
+        api.edit(batch).await?;
     }
     Ok(!index.has_other_history
-        && kept_count >= index.outcomes.len()
+        && restored_tx_count >= index.outcomes.len()
         && api.store.head_number() >= height)
 }
 
-/// Runs work whose time follows the size of the state, so that no time limit fits it.
+/// Runs work on a blocking thread without a timeout, because its duration grows with the size of
+/// the state.
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> RpcResult<T> + Send + 'static,
 ) -> RpcResult<T> {
-    let done = tokio::task::spawn_blocking(work).await;
-    done.map_err(RpcError::internal)?
+    let result = tokio::task::spawn_blocking(work).await;
+    result.map_err(RpcError::internal)?
 }
 
-/// A state whose blocks are being appended to the chain. Its index lists the blocks that are still
-/// to come.
+/// Appends the blocks of a saved state to the chain. The state's index lists the remaining blocks.
 struct Loader {
     api: Arc<Api>,
     state: IndexedState,
-    /// Transactions of the state that the chain has.
+    /// The number of the saved transactions that the chain now contains.
     kept_count: usize,
 }
 
@@ -130,14 +131,14 @@ impl Loader {
         for (address, account) in &mut index.accounts {
             account.nonce = account.nonce.max(view.account(*address)?.unwrap_or_default().nonce);
         }
-        // A fork at a transaction has made its first block already.
-        let at_head = store.block(head)?.map_or(0, |block| block.transactions.len());
-        self.kept_count = index.outcomes.range((head, 0)..(head, at_head)).count();
+        // A fork at a transaction has already built its first block.
+        let head_tx_count = store.block(head)?.map_or(0, |block| block.transactions.len());
+        self.kept_count = index.outcomes.range((head, 0)..(head, head_tx_count)).count();
         Ok(self)
     }
 
     /// Advances the chain to the saved height and time, and never moves either backwards. Blocks
-    /// that are missing or cannot be kept are replaced by empty ones.
+    /// that are missing or cannot be restored are replaced by empty ones.
     async fn advance(mut self, height: u64, timestamp: u64) -> RpcResult<Self> {
         let api = self.api.clone();
         let before = api.store.head_number();
@@ -153,8 +154,8 @@ impl Loader {
         } else {
             while !self.state.index.blocks.is_empty() {
                 let (loader, (blocks, count)) = blocking(move || {
-                    let part = self.read_part();
-                    Ok((self, part))
+                    let batch = self.read_part();
+                    Ok((self, batch))
                 })
                 .await?;
                 self = loader;
@@ -227,48 +228,51 @@ impl Loader {
     }
 }
 
-/// Returns the edits that give the saved accounts, divided into log entries. Blocking.
+/// Returns the edits that produce the saved accounts, in batches that each fit a log entry.
+/// Blocking.
 fn final_edits(
     api: &Api,
     accounts: BTreeMap<Address, SavedAccount<U256>>,
 ) -> RpcResult<Vec<Vec<AccountEdit>>> {
-    // Values that the restored blocks have written need no edit. On a fork, a comparison would ask
-    // the upstream.
+    // Values that the restored blocks have written need no edit. On a fork, a comparison would
+    // query the upstream.
     let view = api.fork().is_none().then(|| api.store.view(api.store.head_number())).transpose()?;
-    let mut parts = Vec::new();
-    let mut part = Vec::new();
+    let mut batches = Vec::new();
+    let mut batch = Vec::new();
     let mut bytes = 0;
     for (address, account) in accounts {
         for edit in account_edits(view.as_ref(), address, account)? {
             bytes += edit_bytes(&edit);
-            part.push(edit);
+            batch.push(edit);
             if bytes > DEVELOPMENT_EDIT_BYTES {
-                parts.push(take(&mut part));
+                batches.push(take(&mut batch));
                 bytes = 0;
             }
         }
     }
-    parts.extend(Some(part).filter(|part| !part.is_empty()));
-    Ok(parts)
+    batches.extend(Some(batch).filter(|batch| !batch.is_empty()));
+    Ok(batches)
 }
 
-/// Returns the edits of one account, without the values that `present` has already. Its slots may
-/// take several log entries.
+/// Returns the edits of one account, without the values that `current_state` already has. Its slots
+/// may take several log entries.
 fn account_edits(
-    present: Option<&impl StateReader>,
+    current_state: Option<&impl StateReader>,
     address: Address,
     SavedAccount { nonce, balance, code, storage }: SavedAccount<U256>,
 ) -> Result<Vec<AccountEdit>, StateError> {
     let mut slots = Vec::new();
     for (slot, value) in storage {
-        if present.map(|state| state.storage(address, slot)).transpose()? != Some(value) {
+        if current_state.map(|state| state.storage(address, slot)).transpose()? != Some(value) {
             slots.push((slot, value));
         }
     }
     let code_hash = if code.is_empty() { KECCAK256_EMPTY } else { keccak256(&code) };
-    let now =
-        present.map(|state| state.account(address)).transpose()?.map(Option::unwrap_or_default);
-    let is_same = now == Some(Account { nonce, balance, code_hash });
+    let current_account = current_state
+        .map(|state| state.account(address))
+        .transpose()?
+        .map(Option::unwrap_or_default);
+    let is_same = current_account == Some(Account { nonce, balance, code_hash });
     let blank = AccountEdit { address, ..AccountEdit::default() };
     let fields = AccountEdit {
         nonce: Some(nonce),
@@ -281,8 +285,8 @@ fn account_edits(
     Ok((!is_same).then_some(fields).into_iter().chain(slots).collect())
 }
 
-/// Mines empty blocks of one time up to a height. Returns whether there were any, and so whether it
-/// set the clock.
+/// Mines empty blocks with one timestamp up to a height. Returns whether there were any, and so
+/// whether it set the clock.
 async fn mine_up_to(api: &Api, height: u64, timestamp: u64) -> RpcResult<bool> {
     let head = api.store.head();
     if height > head.number {

@@ -20,7 +20,7 @@ pub(super) fn register(module: &mut Module) {
     module.add(Run::Inline, ["anvil_metadata", "hardhat_metadata"], LOCAL_READ, |api, ()| {
         metadata(api)
     });
-    // The node's log is its operator's.
+    // Only the operator configures the node's logging.
     let names = ["anvil_setLoggingEnabled", "hardhat_setLoggingEnabled"];
     module.add(Run::Inline, names, TEST_COMMAND, |_, _: (bool,)| Ok(()));
     for name in ["anvil_setMinGasPrice", "hardhat_setMinGasPrice"] {

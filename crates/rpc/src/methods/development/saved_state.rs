@@ -38,11 +38,11 @@ impl fmt::Display for SavedFork {
 #[derive(Deserialize)]
 pub(super) struct SavedHead {
     pub(super) number: U64,
-    /// Seconds since 1970.
+    /// The head's timestamp, in seconds since 1970.
     pub(super) timestamp: U64,
 }
 
-/// An account. Slots are written as 32 bytes, and read as numbers of any length.
+/// An account in a saved state. Slots are written as 32 bytes, and read as numbers of any length.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct SavedAccount<W: Ord> {
     pub(super) nonce: u64,
@@ -59,7 +59,7 @@ pub(super) struct SavedBlock {
     pub(super) ommers: Vec<Header>,
     #[serde(default)]
     pub(super) withdrawals: Option<Withdrawals>,
-    /// The block's changes of accounts. anvil neither writes nor reads them.
+    /// The account changes that the block made. anvil neither writes nor reads them.
     #[serde(default, rename = "blockraft_changes", skip_serializing_if = "Vec::is_empty")]
     pub(super) changes: Vec<AccountEdit>,
 }
@@ -75,8 +75,8 @@ pub(super) enum SavedTransaction {
     Plain(#[serde(deserialize_with = "deserialize_envelope")] TxEnvelope),
 }
 
-/// Reads a transaction with a field `type`, or below the name of its type, as earlier versions of
-/// anvil wrote it.
+/// Deserializes a transaction that has a `type` field, or that is nested under the name of its
+/// type, as earlier versions of anvil wrote it.
 fn deserialize_envelope<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<TxEnvelope, D::Error> {
@@ -126,8 +126,8 @@ impl SavedBlock {
     }
 }
 
-/// Fills the fields of earlier forks that a header with later ones must have. Old versions of anvil
-/// left some out.
+/// Fills in the header fields of earlier hardforks that must accompany those of later ones. Old
+/// versions of anvil left some out.
 fn with_earlier_fields(mut header: Header) -> Header {
     if header.requests_hash.is_some() {
         header.parent_beacon_block_root.get_or_insert_default();
@@ -146,8 +146,8 @@ fn with_earlier_fields(mut header: Header) -> Header {
 }
 
 impl SavedTransaction {
-    /// Returns the transaction as a block holds it. One that anvil took without a signature gets
-    /// this node's placeholder, and so another hash: anvil's is the same for all senders.
+    /// Returns the transaction as a block holds it. One that anvil accepted without a signature
+    /// gets this node's placeholder, and so another hash: anvil's is the same for all senders.
     fn sent_by(self, sender: Address) -> Transaction {
         let (Self::WithSender { transaction, .. } | Self::Plain(transaction)) = self;
         let signature = match transaction.signature() {

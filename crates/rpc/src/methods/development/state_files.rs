@@ -29,7 +29,7 @@ impl SavedStates {
         dump::write(&self.0, out)
     }
 
-    /// Loads a state. Returns whether the chain now has all of its history.
+    /// Loads a saved state into the chain. Returns whether the chain now has all of its history.
     pub fn load(&self, state: IndexedState) -> BoxFuture<'_, io::Result<bool>> {
         Box::pin(async { load::apply(&self.0, state).await.map_err(io::Error::other) })
     }

@@ -22,10 +22,10 @@ use std::{
     ops::Range,
 };
 
-/// Bytes that the first pass reads at once.
+/// The size of the read buffer of the indexing pass.
 const BUFFER_BYTES: usize = 1 << 20;
 
-/// The JSON of a state.
+/// A seekable reader of a saved state's JSON.
 trait Source: Read + Seek + Send + Sync {}
 
 impl<T: Read + Seek + Send + Sync> Source for T {}
@@ -37,7 +37,7 @@ pub struct IndexedState {
     pub(super) index: Index,
 }
 
-/// The result of the first pass.
+/// The accounts of a saved state, and the positions of its blocks and transaction outcomes.
 #[derive(Default)]
 pub(super) struct Index {
     pub(super) head: Option<SavedHead>,
@@ -45,9 +45,10 @@ pub(super) struct Index {
     pub(super) accounts: BTreeMap<Address, SavedAccount<U256>>,
     pub(super) fork: Option<SavedFork>,
     pub(super) base_values: Vec<BaseValue>,
-    /// Byte ranges by block number.
+    /// The byte range of each block in the JSON, by block number.
     pub(super) blocks: BTreeMap<u64, Range<u64>>,
-    /// Byte ranges by block number and transaction index.
+    /// The byte range of each transaction outcome in the JSON, by block number and transaction
+    /// index.
     pub(super) outcomes: BTreeMap<(u64, usize), Range<u64>>,
     /// Whether the state has history that cannot be loaded: anvil's earlier states, records of an
     /// unknown form, or transactions without an outcome.
@@ -66,18 +67,18 @@ impl IndexedState {
         Ok(Self { source: Box::new(source), index })
     }
 
-    /// Returns the block of another chain that the state's changes lie on, if it is a fork's.
+    /// Returns the number of the forked upstream block, if the state was saved from a fork.
     pub fn forked_block(&self) -> Option<u64> {
         self.index.fork.map(|fork| fork.number)
     }
 
-    /// Returns the time of the state's first block, if it has that block.
+    /// Returns the timestamp of the genesis block, if the state contains it.
     pub fn genesis_timestamp(&self) -> Option<u64> {
         self.index.genesis_timestamp
     }
 
-    /// Returns whether the saved blocks were made with a lower target than that of `blobs`. A chain
-    /// has no excess blob gas until one of its blocks has reached the target.
+    /// Returns whether the saved blocks were built with a lower blob gas target than that of
+    /// `blobs`. A chain has no excess blob gas until one of its blocks has reached the target.
     pub fn has_lower_blob_target(&self, blobs: BlobParams) -> bool {
         let index = &self.index;
         let is_whole_chain = index.fork.is_none() && index.genesis_timestamp.is_some();
@@ -90,9 +91,9 @@ impl IndexedState {
     pub(super) fn block(&mut self, number: u64) -> io::Result<(RestoredBlock, usize)> {
         let source = &mut *self.source;
         let block: SavedBlock = record(source, &self.index.blocks[&number])?;
-        let places =
-            (0..block.transactions.len()).map_while(|at| self.index.outcomes.get(&(number, at)));
-        let outcomes = places.map(|range| record(source, range)).collect::<io::Result<Vec<_>>>()?;
+        let ranges = (0..block.transactions.len())
+            .map_while(|index| self.index.outcomes.get(&(number, index)));
+        let outcomes = ranges.map(|range| record(source, range)).collect::<io::Result<Vec<_>>>()?;
         let count = outcomes.len();
         self.index.has_other_history |= count < block.transactions.len();
         Ok((block.restore(outcomes), count))
@@ -133,7 +134,7 @@ impl<R: Read> Read for Counted<'_, R> {
     }
 }
 
-/// Visits the top-level object.
+/// Visits the top-level JSON object of a saved state, and builds its index.
 struct Indexer<'a>(&'a Cell<u64>);
 
 impl<'de> Visitor<'de> for Indexer<'_> {
@@ -199,7 +200,7 @@ impl<'de> Visitor<'de> for Records<'_> {
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut records: A) -> Result<(), A::Error> {
         while let Some(json) = records.next_element::<Box<RawValue>>()? {
-            // The parser does not look ahead behind the end of an object.
+            // The parser does not read past the end of an object.
             let end = self.position.get();
             let added = (self.add)(self.index, json.get(), end - json.get().len() as u64..end);
             self.index.has_other_history |= added.is_err();
@@ -211,19 +212,19 @@ impl<'de> Visitor<'de> for Records<'_> {
 impl Index {
     fn add_block(&mut self, json: &str, range: Range<u64>) -> serde_json::Result<()> {
         #[derive(Deserialize)]
-        struct Block {
-            header: Header,
+        struct SavedBlockSummary {
+            header: SavedHeaderSummary,
         }
         #[derive(Deserialize)]
         #[serde(rename_all = "camelCase")]
-        struct Header {
+        struct SavedHeaderSummary {
             number: U64,
             parent_hash: B256,
             timestamp: U64,
             blob_gas_used: Option<U64>,
             excess_blob_gas: Option<U64>,
         }
-        let Block { header } = serde_json::from_str(json)?;
+        let SavedBlockSummary { header } = serde_json::from_str(json)?;
         if header.parent_hash.is_zero() {
             self.genesis_timestamp.get_or_insert_with(|| header.timestamp.to());
         }
@@ -235,15 +236,15 @@ impl Index {
 
     fn add_outcome(&mut self, json: &str, range: Range<u64>) -> serde_json::Result<()> {
         #[derive(Deserialize)]
-        struct Outcome {
+        struct SavedOutcomeKey {
             block_number: u64,
-            info: Info,
+            info: SavedTxIndex,
         }
         #[derive(Deserialize)]
-        struct Info {
+        struct SavedTxIndex {
             transaction_index: usize,
         }
-        let Outcome { block_number, info } = serde_json::from_str(json)?;
+        let SavedOutcomeKey { block_number, info } = serde_json::from_str(json)?;
         self.outcomes.insert((block_number, info.transaction_index), range);
         Ok(())
     }

@@ -28,8 +28,8 @@ use tokio::sync::Mutex;
 /// The widths in bits in which tokens store a balance, widest first.
 const BALANCE_WIDTHS: [usize; 7] = [256, 255, 224, 128, 112, 96, 64];
 
-/// The sender and recipient of the transactions that stand for changes. Its last bytes spell
-/// "tenderly".
+/// The sender and recipient of the marker transactions that represent state edits. Its last bytes
+/// spell "tenderly".
 const RECORDER: Address = address!("0xffffffffffffffffffffffff74656e6465726c79");
 
 /// Keeps concurrent additions to a token balance from reading the same old value.
@@ -146,8 +146,8 @@ async fn edit_each(api: Arc<Api>, addresses: Addresses, edit: AccountEdit) -> Rp
     record_change(&api).await
 }
 
-/// Sends the transaction that stands for a change, as Tenderly does, and returns its hash. Clients
-/// wait for its receipt.
+/// Sends a marker transaction that represents a state edit, as Tenderly does, and returns its hash.
+/// Clients wait for its receipt.
 async fn record_change(api: &Arc<Api>) -> RpcResult<B256> {
     let funds = Some(U256::from(u128::MAX));
     api.edit(vec![AccountEdit { address: RECORDER, balance: funds, ..AccountEdit::default() }])

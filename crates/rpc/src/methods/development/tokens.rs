@@ -1,4 +1,5 @@
-//! Balances and allowances of ERC-20 tokens. Where a token keeps them is found out by running it.
+//! Test methods that set balances and allowances of ERC-20 tokens. They find the storage slots by
+//! executing the token's getters.
 
 use crate::{
     context::{api::Api, workers::CancelToken},
@@ -20,9 +21,9 @@ use revm::context::result::ExecutionResult;
 use revm_inspectors::access_list::AccessListInspector;
 use std::sync::Arc;
 
-/// `balanceOf(address)`.
+/// The selector of `balanceOf(address)`.
 const BALANCE_OF: [u8; 4] = hex!("70a08231");
-/// `allowance(address,address)`.
+/// The selector of `allowance(address,address)`.
 const ALLOWANCE: [u8; 4] = hex!("dd62ed3e");
 
 pub(super) fn register(module: &mut Module) {
@@ -92,52 +93,53 @@ impl Api {
         self.workers.call(read).await
     }
 
-    /// Finds the storage slot behind a token's getter `call`, and sets it to the first of `answers`
-    /// that the call then returns.
+    /// Finds the storage slot behind the token's getter that `calldata` selects, and sets it to the
+    /// first of `values` that the getter then returns.
     async fn set_answer(
         self: &Arc<Self>,
         token: Address,
-        call: Bytes,
-        answers: Vec<U256>,
+        calldata: Bytes,
+        values: Vec<U256>,
     ) -> RpcResult<()> {
         let api = self.clone();
         let find = move |cancel: &CancelToken| {
-            for answer in answers {
-                if let Some(place) = find_slot(&api, (token, &call), answer, cancel)? {
-                    return Ok((place, answer));
+            for value in values {
+                if let Some(location) = find_slot(&api, token, &calldata, value, cancel)? {
+                    return Ok((location, value));
                 }
             }
             Err(RpcError::server(format!("{token} keeps this number in no slot of its own")))
         };
-        let ((address, slot), answer) = self.workers.call(find).await?;
-        let storage = vec![(slot, answer)];
+        let ((address, slot), value) = self.workers.call(find).await?;
+        let storage = vec![(slot, value)];
         self.edit(vec![AccountEdit { address, storage, ..AccountEdit::default() }]).await
     }
 }
 
-/// Finds the slot that, when set to `answer`, makes the call return `answer`.
+/// Finds the slot that, when set to `value`, makes the token's getter return `value`.
 fn find_slot(
     api: &Api,
-    (token, call): (Address, &Bytes),
-    answer: U256,
+    token: Address,
+    calldata: &Bytes,
+    value: U256,
     cancel: &CancelToken,
 ) -> RpcResult<Option<(Address, U256)>> {
-    let request = || TransactionRequest::default().to(token).input(call.clone().into());
+    let request = || TransactionRequest::default().to(token).input(calldata.clone().into());
     let simulate =
         |overrides| Simulation::at(api, BlockId::latest(), (Some(overrides), None), cancel);
     let mut simulation = simulate(StateOverrides::default())?;
     let tx = simulation.transaction(request())?;
-    let mut watching = (AccessListInspector::new(Default::default()), simulation.stopper());
+    let mut inspectors = (AccessListInspector::new(Default::default()), simulation.stopper());
     // A call that fails reads nothing that could be changed.
-    let _ = simulation.run_with::<DynInspector<'_>>(tx, &mut watching);
-    for item in watching.0.into_access_list().0 {
+    let _ = simulation.run_with::<DynInspector<'_>>(tx, &mut inspectors);
+    for item in inspectors.0.into_access_list().0 {
         for slot in item.storage_keys {
-            let state_diff = Some(B256Map::from_iter([(slot, B256::from(answer))]));
+            let state_diff = Some(B256Map::from_iter([(slot, B256::from(value))]));
             let account = AccountOverride { state_diff, ..AccountOverride::default() };
             let mut simulation = simulate(StateOverrides::of_account(item.address, &account))?;
             let tx = simulation.transaction(request())?;
             if let Ok(Ok(ExecutionResult::Success { output, .. })) = simulation.run(tx)
-                && output.data().as_ref() == answer.to_be_bytes::<32>()
+                && output.data().as_ref() == value.to_be_bytes::<32>()
             {
                 return Ok(Some((item.address, slot.into())));
             }

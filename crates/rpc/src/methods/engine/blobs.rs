@@ -1,6 +1,6 @@
 //! Blobs of the pool, for consensus clients that have only seen their hashes.
 
-use super::rules::Fork;
+use super::hardfork::Fork;
 use crate::{context::api::Api, error::RpcResult};
 use alloy_consensus::TxEnvelope;
 use alloy_eips::{
@@ -15,16 +15,16 @@ use blockraft_primitives::limits::ENGINE_BLOBS_COUNT_MAX;
 /// that is not in the pool.
 pub(super) fn v1(api: &Api, hashes: &[B256]) -> RpcResult<Vec<Option<BlobAndProofV1>>> {
     check_count(hashes)?;
-    let fork = Fork::at(&api.spec(), api.store.head().timestamp);
-    if fork >= Fork::Osaka {
-        let problem = format!("getBlobsV1 is not for blocks of {fork}");
-        return Err(EngineError::UnsupportedFork(problem).into());
+    let hardfork = Fork::at(&api.spec(), api.store.head().timestamp);
+    if hardfork >= Fork::Osaka {
+        let detail = format!("getBlobsV1 is not for blocks of {hardfork}");
+        return Err(EngineError::UnsupportedFork(detail).into());
     }
     let mut found = vec![None; hashes.len()];
     each_sidecar(api, |sidecar| {
         if let BlobTransactionSidecarVariant::Eip4844(sidecar) = sidecar {
-            for (at, blob) in sidecar.match_versioned_hashes(hashes) {
-                found[at] = Some(blob);
+            for (index, blob) in sidecar.match_versioned_hashes(hashes) {
+                found[index] = Some(blob);
             }
         }
     });
@@ -44,8 +44,8 @@ pub(super) fn v3(api: &Api, hashes: &[B256]) -> RpcResult<Vec<Option<BlobAndProo
     let mut found = vec![None; hashes.len()];
     each_sidecar(api, |sidecar| {
         if let BlobTransactionSidecarVariant::Eip7594(sidecar) = sidecar {
-            for (at, blob) in sidecar.match_versioned_hashes(hashes) {
-                found[at] = Some(blob);
+            for (index, blob) in sidecar.match_versioned_hashes(hashes) {
+                found[index] = Some(blob);
             }
         }
     });
@@ -74,7 +74,7 @@ pub(super) fn v4(
     });
     match failure {
         None => Ok(found),
-        Some(problem) => Err(EngineError::Internal(problem).into()),
+        Some(detail) => Err(EngineError::Internal(detail).into()),
     }
 }
 
@@ -87,12 +87,12 @@ fn check_count(hashes: &[B256]) -> Result<(), EngineError> {
     Ok(())
 }
 
-fn each_sidecar(api: &Api, mut look: impl FnMut(&BlobTransactionSidecarVariant)) {
+fn each_sidecar(api: &Api, mut visit: impl FnMut(&BlobTransactionSidecarVariant)) {
     for record in api.pool.read().records() {
         if let TxEnvelope::Eip4844(tx) = record.transaction.inner()
             && let Some(sidecar) = tx.tx().sidecar()
         {
-            look(sidecar);
+            visit(sidecar);
         }
     }
 }

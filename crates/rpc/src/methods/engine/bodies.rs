@@ -1,4 +1,4 @@
-//! Bodies of blocks, for consensus clients that keep only headers' roots.
+//! Payload bodies, for consensus clients that store only payload headers.
 
 use crate::{context::api::Api, error::RpcResult};
 use alloy_eips::eip2718::Encodable2718;
@@ -13,55 +13,56 @@ use blockraft_storage::StorageError;
 pub(super) fn by_hash<T>(
     api: &Api,
     hashes: &[B256],
-    body: fn(&Api, &SealedBlock) -> RpcResult<T>,
+    to_body: fn(&Api, &SealedBlock) -> RpcResult<T>,
 ) -> RpcResult<Vec<Option<T>>> {
     check_count(hashes.len() as u64)?;
     hashes
         .iter()
         .map(|hash| match api.store.number_of(hash)? {
-            Some(number) => body_of(api, number, body),
+            Some(number) => body_of(api, number, to_body),
             None => Ok(None),
         })
         .collect()
 }
 
-/// `engine_getPayloadBodiesByRange`: up to the head, without `null`s after it.
+/// `engine_getPayloadBodiesByRange`: returns the bodies of a range of blocks. The result ends at
+/// the head, without trailing `null`s.
 pub(super) fn by_range<T>(
     api: &Api,
     start: u64,
     count: u64,
-    body: fn(&Api, &SealedBlock) -> RpcResult<T>,
+    to_body: fn(&Api, &SealedBlock) -> RpcResult<T>,
 ) -> RpcResult<Vec<Option<T>>> {
     if start == 0 || count == 0 {
-        let problem = format!("invalid start or count, start: {start} count: {count}");
-        return Err(EngineError::InvalidParams(problem).into());
+        let detail = format!("invalid start or count, start: {start} count: {count}");
+        return Err(EngineError::InvalidParams(detail).into());
     }
     check_count(count)?;
     let last = (start.saturating_add(count - 1)).min(api.store.head_number());
-    (start..=last).map(|number| body_of(api, number, body)).collect()
+    (start..=last).map(|number| body_of(api, number, to_body)).collect()
 }
 
-/// The specification wants `null` for a pruned block.
+/// Returns a block's body; `None` for a pruned block, as the specification requires.
 fn body_of<T>(
     api: &Api,
     number: u64,
-    body: fn(&Api, &SealedBlock) -> RpcResult<T>,
+    to_body: fn(&Api, &SealedBlock) -> RpcResult<T>,
 ) -> RpcResult<Option<T>> {
     match api.store.block(number) {
         Err(StorageError::BlockPruned { .. }) => Ok(None),
-        block => block?.map(|block| body(api, &block)).transpose(),
+        block => block?.map(|block| to_body(api, &block)).transpose(),
     }
 }
 
 fn check_count(count: u64) -> Result<(), EngineError> {
     if count > ENGINE_BODIES_COUNT_MAX {
-        let problem = format!("{count} bodies, at most {ENGINE_BODIES_COUNT_MAX} at once");
-        return Err(EngineError::TooLarge(problem));
+        let detail = format!("{count} bodies, at most {ENGINE_BODIES_COUNT_MAX} at once");
+        return Err(EngineError::TooLarge(detail));
     }
     Ok(())
 }
 
-/// A body of the first version.
+/// Converts a block to a V1 payload body.
 pub(super) fn v1(_: &Api, block: &SealedBlock) -> RpcResult<ExecutionPayloadBodyV1> {
     Ok(ExecutionPayloadBodyV1 {
         transactions: block.transactions.iter().map(|tx| tx.encoded_2718().into()).collect(),
@@ -69,7 +70,7 @@ pub(super) fn v1(_: &Api, block: &SealedBlock) -> RpcResult<ExecutionPayloadBody
     })
 }
 
-/// Returns a body of the second version, with its access list unless that is pruned.
+/// Converts a block to a V2 payload body, with its access list unless that is pruned.
 pub(super) fn v2(api: &Api, block: &SealedBlock) -> RpcResult<ExecutionPayloadBodyV2> {
     let block_access_list = api.store.access_list(block.number())?;
     Ok(ExecutionPayloadBodyV2 { block_access_list, ..v1(api, block)?.into() })

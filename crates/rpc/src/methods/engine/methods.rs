@@ -2,9 +2,11 @@
 
 use super::{
     blobs, bodies,
-    payload::{PayloadParam, decode_access_list, encode_payload},
+    hardfork::Fork,
+    payload::{PayloadExtras, PayloadParam, decode_access_list, encode_payload},
     reth,
-    rules::{Fork, PayloadExtras, check_attributes, check_get_payload, check_new_payload},
+    rules::{check_attributes, check_get_payload, check_new_payload},
+    task_handle::Engine,
 };
 use crate::{
     config::EngineConfig,
@@ -22,15 +24,11 @@ use alloy_rpc_types_engine::{
     ForkchoiceState, ForkchoiceUpdated, PayloadAttributes, PayloadId, PayloadStatus,
     PayloadStatusEnum,
 };
-use blockraft_api::{EngineCall, EngineError, EngineReply, Quantity};
-use blockraft_primitives::{PayloadRequest, SealedBlock, limits::ENGINE_ANSWER_WAIT_MS};
+use blockraft_api::{EngineCall, Quantity};
+use blockraft_primitives::{PayloadRequest, SealedBlock};
 use serde::Serialize;
 use serde_json::{Value, json, value::RawValue};
-use std::{sync::Arc, time::Duration};
-use tokio::{
-    sync::mpsc,
-    time::{Instant, timeout_at},
-};
+use std::sync::Arc;
 
 /// The result of `engine_exchangeCapabilities`.
 const CAPABILITIES: [&str; 24] = [
@@ -60,22 +58,18 @@ const CAPABILITIES: [&str; 24] = [
     "engine_newPayloadV5",
 ];
 
-/// The channel to the node's engine task.
-#[derive(Clone)]
-pub(super) struct Engine(mpsc::Sender<EngineCall>);
-
 /// The result of `engine_getClientVersionV1`.
 #[derive(Clone)]
 struct ClientVersion(Value);
 
-/// The payload, its blobs' versioned hashes, the parent's beacon block root, and the execution
-/// requests.
+/// The parameters of `engine_newPayload`: the payload, its blobs' versioned hashes, the parent's
+/// beacon block root, and the execution requests.
 type NewPayloadParams = (PayloadParam, Option<Vec<B256>>, Option<B256>, Option<Vec<Bytes>>);
 
-/// Adds the methods of the namespace.
+/// Adds the Engine API's methods and the services that they use.
 pub(crate) fn register(module: &mut Module, config: &EngineConfig) {
     module.provide(Engine(config.calls.clone()));
-    // The specification asks for two letters that no other client has.
+    // The specification requires a two-letter code that no other client uses.
     module.provide(ClientVersion(json!([{
         "code": "BR",
         "name": "BlockRaFT",
@@ -118,7 +112,7 @@ pub(crate) fn register_methods(module: &mut Module) {
     register_bodies(module, names, bodies::v2);
 }
 
-/// Adds the methods that the node's engine task carries out.
+/// Adds the methods that the node's engine task executes.
 fn register_chain(module: &mut Module) {
     reth::register(module);
     for (version, name) in versions("engine_newPayloadV") {
@@ -132,8 +126,8 @@ fn register_chain(module: &mut Module) {
         if version < 4 {
             module.add_async_with(name, ENGINE_COMMAND, update);
         } else {
-            // This node keeps no columns of blobs, so the consensus client's custody changes
-            // nothing.
+            // This node stores no blob columns, so the consensus client's custody columns are
+            // ignored.
             module.add_async_with(
                 name,
                 ENGINE_COMMAND,
@@ -150,21 +144,21 @@ fn register_chain(module: &mut Module) {
     }
 }
 
-/// Adds both methods that return bodies in one form.
+/// Adds the by-hash and by-range methods of one version of payload bodies.
 fn register_bodies<T: Serialize + 'static>(
     module: &mut Module,
     [by_hash, by_range]: [&'static str; 2],
-    body: fn(&Api, &SealedBlock) -> RpcResult<T>,
+    to_body: fn(&Api, &SealedBlock) -> RpcResult<T>,
 ) {
     module.add(Run::Read, by_hash, ENGINE_READ, move |api, (hashes,): (Vec<B256>,)| {
-        bodies::by_hash(api, &hashes, body)
+        bodies::by_hash(api, &hashes, to_body)
     });
     module.add(
         Run::Read,
         by_range,
         ENGINE_READ,
         move |api, (start, count): (Quantity, Quantity)| {
-            bodies::by_range(api, start.0, count.0, body)
+            bodies::by_range(api, start.0, count.0, to_body)
         },
     );
 }
@@ -181,14 +175,14 @@ async fn new_payload(
     params: Deferred<NewPayloadParams>,
 ) -> RpcResult<PayloadStatus> {
     let reader = api.clone();
-    // Megabytes of transactions are decoded and hashed: not on the async threads.
+    // Decoding and hashing megabytes of transactions must not block the async threads.
     let decoded = api.workers.read(move || {
         let (payload, versioned_hashes, beacon_root, requests) = params.parse()?;
-        let beside = PayloadExtras { versioned_hashes, beacon_root, requests };
-        let fork = Fork::at(&reader.spec(), payload.timestamp);
-        check_new_payload(version, fork, &payload, &beside)?;
+        let extra_params = PayloadExtras { versioned_hashes, beacon_root, requests };
+        let hardfork = Fork::at(&reader.spec(), payload.timestamp);
+        check_new_payload(version, hardfork, &payload, &extra_params)?;
         let access_list = decode_access_list(payload.block_access_list.as_ref());
-        Ok(access_list.and_then(|list| Ok((payload.into_block(beside)?, list))))
+        Ok(access_list.and_then(|list| Ok((payload.into_block(extra_params)?, list))))
     });
     let (hash, block, access_list) = match decoded.await? {
         Ok(((hash, block), access_list)) => (hash, Box::new(block), access_list),
@@ -198,10 +192,13 @@ async fn new_payload(
             return Ok(PayloadStatus::from_status(status));
         }
     };
-    engine.ask(|reply| EngineCall::NewPayload { hash, block, access_list, reply }).await
+    engine
+        .ask(|responder| EngineCall::NewPayload { hash, block, access_list, reply: responder })
+        .await
 }
 
-/// The head moves first: invalid attributes do not undo that.
+/// Serves `engine_forkchoiceUpdated`. The head is updated even if the payload attributes are
+/// invalid.
 async fn forkchoice_updated(
     api: Arc<Api>,
     engine: Engine,
@@ -209,23 +206,24 @@ async fn forkchoice_updated(
     (state, attributes): (ForkchoiceState, Option<PayloadAttributes>),
 ) -> RpcResult<ForkchoiceUpdated> {
     let spec = api.spec();
-    let checked = attributes.as_ref().map_or(Ok(()), |attributes| {
+    let attributes_check = attributes.as_ref().map_or(Ok(()), |attributes| {
         check_attributes(version, Fork::at(&spec, attributes.timestamp), attributes)
     });
-    let build = attributes.filter(|_| checked.is_ok()).map(|a| {
+    let build = attributes.filter(|_| attributes_check.is_ok()).map(|attributes| {
         Box::new(PayloadRequest {
-            timestamp: a.timestamp,
-            prev_randao: a.prev_randao,
-            fee_recipient: a.suggested_fee_recipient,
-            withdrawals: a.withdrawals,
-            parent_beacon_block_root: a.parent_beacon_block_root,
-            slot_number: a.slot_number,
-            target_gas_limit: a.target_gas_limit,
+            timestamp: attributes.timestamp,
+            prev_randao: attributes.prev_randao,
+            fee_recipient: attributes.suggested_fee_recipient,
+            withdrawals: attributes.withdrawals,
+            parent_beacon_block_root: attributes.parent_beacon_block_root,
+            slot_number: attributes.slot_number,
+            target_gas_limit: attributes.target_gas_limit,
         })
     });
-    let updated = engine.ask(|reply| EngineCall::Forkchoice { state, build, reply }).await?;
+    let updated =
+        engine.ask(|responder| EngineCall::Forkchoice { state, build, reply: responder }).await?;
     if updated.is_valid() {
-        checked?;
+        attributes_check?;
     }
     Ok(updated)
 }
@@ -236,28 +234,8 @@ async fn get_payload(
     version: u8,
     (id,): (PayloadId,),
 ) -> RpcResult<Box<RawValue>> {
-    let built = engine.ask(|reply| EngineCall::GetPayload { id, reply }).await?;
-    let fork = Fork::at(&api.spec(), built.block.header.timestamp);
-    check_get_payload(version, fork)?;
-    encode_payload(&built, version, fork).map_err(RpcError::internal)
-}
-
-impl Engine {
-    /// Sends a call to the node and waits for the result. A call that is queued for too long is
-    /// cancelled and never starts. Once started, a payload's execution has no timeout.
-    pub(super) async fn ask<T>(
-        &self,
-        call: impl FnOnce(EngineReply<T>) -> EngineCall,
-    ) -> RpcResult<T> {
-        let stopping = || EngineError::Unavailable("the node is shutting down".to_owned());
-        let deadline = Instant::now() + Duration::from_millis(ENGINE_ANSWER_WAIT_MS);
-        let (reply, has_started, answer) = EngineReply::new(deadline);
-        let started = async {
-            self.0.send(call(reply)).await.map_err(|_| stopping())?;
-            has_started.await.map_err(|_| stopping())
-        };
-        let late = || EngineError::Unavailable("earlier calls are not done yet".to_owned());
-        timeout_at(deadline, started).await.unwrap_or_else(|_| Err(late()))?;
-        Ok(answer.await.map_err(|_| stopping())??)
-    }
+    let built = engine.ask(|responder| EngineCall::GetPayload { id, reply: responder }).await?;
+    let hardfork = Fork::at(&api.spec(), built.block.header.timestamp);
+    check_get_payload(version, hardfork)?;
+    encode_payload(&built, version, hardfork).map_err(RpcError::internal)
 }

@@ -1,6 +1,6 @@
-//! Payloads to blocks and back.
+//! Conversions between Engine API payloads and blocks.
 
-use super::rules::{Fork, PayloadExtras};
+use super::hardfork::Fork;
 use alloy_consensus::{
     Block, BlockBody, EMPTY_OMMER_ROOT_HASH, Header, Transaction as _, TxEnvelope,
     proofs::{calculate_withdrawals_root, ordered_trie_root_encoded},
@@ -24,8 +24,8 @@ use blockraft_primitives::ChainSpec;
 use serde::Deserialize;
 use serde_json::value::{RawValue, to_raw_value};
 
-/// A payload of any version, as it is received: whether it has the fields of its version is checked
-/// against the fork.
+/// An execution payload of any version, as it is received. Its optional fields are checked later
+/// against the method's version and the hardfork.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct PayloadParam {
@@ -57,13 +57,21 @@ pub(super) struct PayloadParam {
     pub(super) slot_number: Option<u64>,
 }
 
+/// The additional arguments of `engine_newPayload`, which Cancun and Prague introduced.
+#[derive(Debug, Default)]
+pub(super) struct PayloadExtras {
+    pub(super) versioned_hashes: Option<Vec<B256>>,
+    pub(super) beacon_root: Option<B256>,
+    pub(super) requests: Option<Vec<Bytes>>,
+}
+
 /// Why a payload is invalid on any chain. No ancestor is at fault, so none is named.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum PayloadError {
     /// A transaction cannot be decoded.
     #[error("invalid transaction {index}: {problem}")]
     Transaction {
-        /// Place in the block.
+        /// The transaction's index in the block.
         index: usize,
         /// The decoder's error.
         problem: String,
@@ -74,7 +82,7 @@ pub(super) enum PayloadError {
     /// The access list that accompanies a block's RLP does not match the header's hash.
     #[error("the block access list does not have the hash in the header")]
     OtherAccessList,
-    /// A block's RLP has the body of another.
+    /// The body in a block's RLP does not match the roots in its header.
     #[error("transactions, withdrawals or ommers do not have the root in the header")]
     OtherBody,
     /// The base fee is too large for a header.
@@ -85,7 +93,7 @@ pub(super) enum PayloadError {
     BlockHash {
         /// The hash given in the payload.
         got: B256,
-        /// Computed from the header.
+        /// The hash computed from the header.
         expected: B256,
     },
     /// The expected versioned hashes differ from those of the transactions.
@@ -94,14 +102,14 @@ pub(super) enum PayloadError {
 }
 
 impl PayloadParam {
-    /// The block that the payload describes, if its header has the hash that the payload names and
-    /// its blobs are those that are expected.
+    /// Converts the payload to a block. Fails unless the block hash and the blobs' versioned hashes
+    /// are the expected ones.
     pub(super) fn into_block(
         self,
-        beside: PayloadExtras,
+        extra_params: PayloadExtras,
     ) -> Result<(B256, Block<TxEnvelope>), PayloadError> {
-        let requests_hash = beside.requests.map(|list| Requests::new(list).requests_hash());
-        self.into_block_with(beside.versioned_hashes, beside.beacon_root, requests_hash)
+        let requests_hash = extra_params.requests.map(|list| Requests::new(list).requests_hash());
+        self.into_block_with(extra_params.versioned_hashes, extra_params.beacon_root, requests_hash)
     }
 
     /// Converts the payload like [`Self::into_block`], for a caller that may have only the hash of
@@ -177,27 +185,27 @@ fn decode_transactions(raw: &[Bytes]) -> Result<Vec<TxEnvelope>, PayloadError> {
     raw.iter().enumerate().map(decode).collect()
 }
 
-/// The result of the newest `engine_getPayload` that the block's fork has.
+/// Encodes a payload as the result of the newest `engine_getPayload` version of its hardfork.
 pub(crate) fn newest_answer(
     payload: &BuiltPayload,
     spec: &ChainSpec,
 ) -> serde_json::Result<Box<RawValue>> {
-    let fork = Fork::at(spec, payload.block.header.timestamp);
-    let version = match fork {
+    let hardfork = Fork::at(spec, payload.block.header.timestamp);
+    let version = match hardfork {
         Fork::Paris | Fork::Shanghai => 2,
         Fork::Cancun => 3,
         Fork::Prague => 4,
         Fork::Osaka => 5,
         Fork::Amsterdam => 6,
     };
-    encode_payload(payload, version, fork)
+    encode_payload(payload, version, hardfork)
 }
 
-/// The result of `engine_getPayloadV<version>`, which must be one for blocks of `fork`.
+/// Encodes the result of `engine_getPayloadV<version>`. That version must support `hardfork`.
 pub(super) fn encode_payload(
     built: &BuiltPayload,
     version: u8,
-    fork: Fork,
+    hardfork: Fork,
 ) -> serde_json::Result<Box<RawValue>> {
     let hash = built.hash;
     let block = &built.block;
@@ -210,7 +218,7 @@ pub(super) fn encode_payload(
     match version {
         1 => to_raw_value(&ExecutionPayloadV1::from_block_unchecked(hash, block)),
         2 => to_raw_value(&ExecutionPayloadEnvelopeV2 {
-            execution_payload: if fork >= Fork::Shanghai {
+            execution_payload: if hardfork >= Fork::Shanghai {
                 let payload = ExecutionPayloadV2::from_block_unchecked(hash, block);
                 ExecutionPayloadFieldV2::V2(payload)
             } else {

@@ -2,8 +2,8 @@
 //! `ExecutionData`, and no versions.
 
 use super::{
-    methods::Engine,
     payload::{PayloadError, PayloadParam, decode_access_list},
+    task_handle::Engine,
 };
 use crate::{
     context::api::Api,
@@ -25,7 +25,8 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// A block's RLP, alone or with that of its access list, or alloy's `ExecutionData`.
+/// The block parameter of `reth_newPayload`: a block's RLP, with or without that of its access
+/// list, or alloy's `ExecutionData`.
 enum BlockParam {
     Alone(Bytes),
     WithList { block: Bytes, bal: Option<Bytes> },
@@ -35,7 +36,7 @@ enum BlockParam {
 impl Param for BlockParam {
     fn decode(index: usize, json: &str) -> RpcResult<Self> {
         #[derive(Deserialize)]
-        struct Fields {
+        struct BlockObject {
             block: Option<Bytes>,
             bal: Option<Bytes>,
             payload: Option<Box<PayloadParam>>,
@@ -45,8 +46,8 @@ impl Param for BlockParam {
             return Param::decode(index, json).map(Self::Alone);
         }
         match Param::decode(index, json)? {
-            Fields { block: Some(block), bal, .. } => Ok(Self::WithList { block, bal }),
-            Fields { payload: Some(payload), sidecar: Some(sidecar), .. } => {
+            BlockObject { block: Some(block), bal, .. } => Ok(Self::WithList { block, bal }),
+            BlockObject { payload: Some(payload), sidecar: Some(sidecar), .. } => {
                 Ok(Self::ExecutionData { payload, sidecar })
             }
             _ => Err(RpcError::invalid_argument(
@@ -60,8 +61,9 @@ impl Param for BlockParam {
 /// A block with its hash and its access list, or the reason why it is invalid.
 type Decoded = Result<(B256, Block<TxEnvelope>, Option<BlockAccessList>), PayloadError>;
 
-/// The block, and whether to wait for persistence and for caches. Both flags are irrelevant here: a
-/// block is reported valid only once it is in a majority's log, and no cache is locked.
+/// The parameters of `reth_newPayload`: the block, and whether to wait for persistence and for
+/// caches. Both flags are irrelevant here: a block is reported valid only once it is in a
+/// majority's log, and no cache is locked.
 type Params = (BlockParam, Option<bool>, Option<bool>);
 
 #[derive(Serialize)]
@@ -78,7 +80,9 @@ pub(super) fn register(module: &mut Module) {
         "reth_forkchoiceUpdated",
         ENGINE_COMMAND,
         |_, engine: Engine, (state,): (ForkchoiceState,)| async move {
-            engine.ask(|reply| EngineCall::Forkchoice { state, build: None, reply }).await
+            engine
+                .ask(|responder| EngineCall::Forkchoice { state, build: None, reply: responder })
+                .await
         },
     );
 }
@@ -94,11 +98,18 @@ async fn new_payload(
         BlockParam::ExecutionData { payload, sidecar } => Ok(decode_payload(*payload, &sidecar)),
     });
     let decoded = decoded.await?;
-    let began = Instant::now();
+    let started_at = Instant::now();
     let status = match decoded {
         Ok((hash, block, access_list)) => {
             let block = Box::new(block);
-            engine.ask(|reply| EngineCall::NewPayload { hash, block, access_list, reply }).await?
+            engine
+                .ask(|responder| EngineCall::NewPayload {
+                    hash,
+                    block,
+                    access_list,
+                    reply: responder,
+                })
+                .await?
         }
         Err(error) => PayloadStatus::from_status(PayloadStatusEnum::Invalid {
             validation_error: error.to_string(),
@@ -106,38 +117,38 @@ async fn new_payload(
     };
     Ok(TimedStatus {
         status,
-        latency_us: began.elapsed().as_micros() as u64,
+        latency_us: started_at.elapsed().as_micros() as u64,
         persistence_wait_us: 0,
     })
 }
 
-fn decode_rlp(rlp: &[u8], list: Option<&Bytes>) -> RpcResult<Decoded> {
+fn decode_rlp(rlp: &[u8], bal: Option<&Bytes>) -> RpcResult<Decoded> {
     let block: Block<TxEnvelope> =
         alloy_rlp::decode_exact(rlp).map_err(|error| RpcError::invalid_argument(0, error))?;
-    if list.is_some_and(|list| Some(keccak256(list)) != block.header.block_access_list_hash) {
+    if bal.is_some_and(|bal| Some(keccak256(bal)) != block.header.block_access_list_hash) {
         return Ok(Err(PayloadError::OtherAccessList));
     }
-    Ok(decode_access_list(list).and_then(|list| {
+    Ok(decode_access_list(bal).and_then(|bal| {
         check_body(&block)?;
-        Ok((block.header.hash_slow(), block, list))
+        Ok((block.header.hash_slow(), block, bal))
     }))
 }
 
 fn decode_payload(payload: PayloadParam, sidecar: &ExecutionPayloadSidecar) -> Decoded {
-    let list = decode_access_list(payload.block_access_list.as_ref())?;
+    let bal = decode_access_list(payload.block_access_list.as_ref())?;
     let (hash, block) = payload.into_block_with(
         sidecar.versioned_hashes().cloned(),
         sidecar.parent_beacon_block_root(),
         sidecar.requests_hash(),
     )?;
-    Ok((hash, block, list))
+    Ok((hash, block, bal))
 }
 
 /// Checks that the body matches the header. A mismatching body must not reach the engine, which
 /// would cache the hash of a possibly valid block as invalid.
 fn check_body(Block { header, body }: &Block<TxEnvelope>) -> Result<(), PayloadError> {
-    let is_own = calculate_transaction_root(&body.transactions) == header.transactions_root
+    let roots_match = calculate_transaction_root(&body.transactions) == header.transactions_root
         && body.calculate_withdrawals_root() == header.withdrawals_root
         && body.calculate_ommers_root() == header.ommers_hash;
-    if is_own { Ok(()) } else { Err(PayloadError::OtherBody) }
+    if roots_match { Ok(()) } else { Err(PayloadError::OtherBody) }
 }

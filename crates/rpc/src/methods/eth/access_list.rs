@@ -1,4 +1,4 @@
-//! `eth_createAccessList`.
+//! `eth_createAccessList`: generates the access list of a call (EIP-2930).
 
 use crate::{
     context::{api::Api, workers::CancelToken},
@@ -38,26 +38,26 @@ fn create_access_list(
     let request = request.resolve()?;
     let mut tx = simulation.transaction(request.clone())?;
     if request.nonce.is_none() {
-        // The address of a contract to be created follows from it.
+        // The address of a created contract depends on the nonce.
         let sender = simulation.state.db.reader().account(tx.caller)?;
         tx.nonce = sender.unwrap_or_default().nonce;
     }
     let mut rounds = 0;
     loop {
-        let seed = AccessListInspector::new(tx.access_list.clone());
-        let mut inspector = (seed, simulation.stopper());
-        let ran = simulation.run_with::<DynInspector<'_>>(tx.clone(), &mut inspector)?;
-        let result = ran.map_err(|invalid| invalid_call(&simulation, &invalid, &tx))?.result;
-        let list = inspector.0.into_access_list();
+        let collector = AccessListInspector::new(tx.access_list.clone());
+        let mut inspector = (collector, simulation.stopper());
+        let outcome = simulation.run_with::<DynInspector<'_>>(tx.clone(), &mut inspector)?;
+        let result = outcome.map_err(|invalid| invalid_call(&simulation, &invalid, &tx))?.result;
+        let access_list = inspector.0.into_access_list();
         rounds += 1;
-        if list == tx.access_list || rounds == ROUND_COUNT_MAX {
+        if access_list == tx.access_list || rounds == ROUND_COUNT_MAX {
             return match (&result, api.rules.calls.access_list_needs_success) {
                 (ExecutionResult::Revert { output, .. }, true) => Err(RpcError::revert(output)),
                 (ExecutionResult::Halt { reason, .. }, true) => Err(simulation.halt_error(reason)),
-                _ => Ok(answer(&simulation, list, &result)),
+                _ => Ok(answer(&simulation, access_list, &result)),
             };
         }
-        tx.access_list = list;
+        tx.access_list = access_list;
         if tx.tx_type == 0 {
             // EIP-2930: a list makes a legacy call a typed one, and its entries cost gas.
             tx.tx_type = 1;

@@ -21,7 +21,7 @@ pub(crate) fn register(module: &mut Module) {
     module.add(Run::BULK, "debug_getRawBlockAccessList", block_at(0), get_raw);
 }
 
-/// An account as `eth_getBlockAccessList` has it.
+/// The reads and writes of one account in the result of `eth_getBlockAccessList`.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct AccountAccesses {
@@ -39,7 +39,7 @@ struct SlotChanges {
     changes: Vec<Change<B256>>,
 }
 
-/// A value after a step of the block.
+/// The new value of a balance, nonce or slot, with the block access index at which it was written.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 struct Change<T> {
     index: U64,
@@ -63,7 +63,7 @@ fn get_raw(api: &Api, (id,): (BlockId,)) -> RpcResult<Bytes> {
     access_list_rlp(api, id)?.ok_or_else(|| RpcError::new(RESOURCE_NOT_FOUND, "block not found"))
 }
 
-/// The list's RLP; `None` where there is no such block.
+/// Returns the RLP of a block's access list, or `None` if the block is unknown.
 pub(crate) fn access_list_rlp(api: &Api, id: BlockId) -> RpcResult<Option<Bytes>> {
     if id == BlockId::pending() {
         return Ok(None);

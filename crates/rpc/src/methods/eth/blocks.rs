@@ -19,32 +19,32 @@ use serde::Serialize;
 use serde_json::{Value, value::RawValue};
 
 pub(crate) fn register(module: &mut Module) {
-    let whole = Declaration { response: ResponseLimit::WholeBlock, ..block_at(0) };
-    let short = Run::ShortReadIf(is_short);
-    let block = Run::Bulk(is_short_or_head_hashes);
-    module.add(block, "eth_getBlockByNumber", whole, get_block_by_number);
-    module.add(block, "eth_getBlockByHash", whole, get_block_by_hash);
-    module.add(short, "eth_getHeaderByNumber", block_at(0), get_header_by_number);
-    module.add(short, "eth_getHeaderByHash", block_at(0), get_header_by_hash);
-    module.add(Run::Bulk(is_short), "eth_getBlockReceipts", whole, get_block_receipts);
+    let whole_block = Declaration { response: ResponseLimit::WholeBlock, ..block_at(0) };
+    let short_read = Run::ShortReadIf(is_short);
+    let block_read = Run::Bulk(is_short_or_head_hashes);
+    module.add(block_read, "eth_getBlockByNumber", whole_block, get_block_by_number);
+    module.add(block_read, "eth_getBlockByHash", whole_block, get_block_by_hash);
+    module.add(short_read, "eth_getHeaderByNumber", block_at(0), get_header_by_number);
+    module.add(short_read, "eth_getHeaderByHash", block_at(0), get_header_by_hash);
+    module.add(Run::Bulk(is_short), "eth_getBlockReceipts", whole_block, get_block_receipts);
     let names = ["eth_getBlockTransactionCountByNumber", "eth_getBlockTransactionCountByHash"];
-    module.add(short, names, block_at(0), transaction_count);
+    module.add(short_read, names, block_at(0), transaction_count);
     let names = ["eth_getUncleCountByBlockNumber", "eth_getUncleCountByBlockHash"];
     module.add(Run::BULK, names, block_at(0), uncle_count);
     let names = ["eth_getUncleByBlockNumberAndIndex", "eth_getUncleByBlockHashAndIndex"];
     module.add(Run::BULK, names, block_at(0), get_uncle);
     module.add(Run::Read, "debug_getRawHeader", block_at(0), raw_header);
-    module.add(Run::BULK, "debug_getRawBlock", whole, raw_block);
-    module.add(Run::BULK, "debug_getRawReceipts", whole, raw_receipts);
+    module.add(Run::BULK, "debug_getRawBlock", whole_block, raw_block);
+    module.add(Run::BULK, "debug_getRawReceipts", whole_block, raw_receipts);
 }
 
-/// Whether the block that the first argument names is read in microseconds.
+/// Returns whether the block named by the first parameter can be read in microseconds.
 fn is_short(api: &Api, params: &Params<'_>) -> bool {
     params::first(params).is_ok_and(|id| api.is_short(id))
 }
 
-/// As [`is_short`], but also holds for the head with only its transaction hashes, which wallets
-/// poll and which is cached.
+/// Returns whether [`is_short`] holds, or the request is for the head block with only transaction
+/// hashes. Wallets poll that block, and its JSON is cached.
 fn is_short_or_head_hashes(api: &Api, params: &Params<'_>) -> bool {
     params::parse(params).is_ok_and(|(id, full): (BlockId, Option<bool>)| {
         let is_head = || {
@@ -60,7 +60,7 @@ fn is_short_or_head_hashes(api: &Api, params: &Params<'_>) -> bool {
 enum BlockAnswer {
     Full(Box<Block>),
     WithHashes(Box<RawValue>),
-    /// Has `null` in fields where alloy's type cannot.
+    /// The pending block, which has `null` in fields where alloy's type does not allow it.
     Pending(Value),
 }
 

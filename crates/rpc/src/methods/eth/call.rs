@@ -1,4 +1,4 @@
-//! `eth_call`.
+//! `eth_call`: executes a call on the state of a block, without creating a transaction.
 
 use crate::{
     context::{api::Api, fork, workers::CancelToken},
@@ -29,20 +29,22 @@ fn call(
     let overrides = (state_overrides, block_overrides);
     let mut simulation = Simulation::at(api, block.unwrap_or_default(), overrides, cancel)?;
     let tx = simulation.transaction(request.resolve()?)?;
-    let mut watching = (ConsoleLogs::default(), simulation.stopper());
-    let ran = if api.activity.is_some() {
-        simulation.run_with(tx.clone(), &mut watching).map(|ran| ran.map(|ran| ran.result))
+    let mut inspectors = (ConsoleLogs::default(), simulation.stopper());
+    let outcome = if api.activity.is_some() {
+        simulation
+            .run_with(tx.clone(), &mut inspectors)
+            .map(|outcome| outcome.map(|executed| executed.result))
     } else {
         simulation.run(tx.clone())
     };
     if api.activity.is_some() && !fork::has_guessed() {
-        api.print(watching.0.into_lines());
-        if let Ok(Ok(ExecutionResult::Revert { output, .. })) = &ran {
+        api.print(inspectors.0.into_lines());
+        if let Ok(Ok(ExecutionResult::Revert { output, .. })) = &outcome {
             let text = reverted_call_text("eth_call", &tx, output);
             api.print_lines([ActivityKind::RevertedCall.line(text)]);
         }
     }
-    match ran? {
+    match outcome? {
         Ok(ExecutionResult::Success { output, .. }) => Ok(output.into_data()),
         Ok(ExecutionResult::Revert { output, .. }) => Err(RpcError::revert(&output)),
         Ok(ExecutionResult::Halt { reason, .. }) => Err(simulation.halt_error(&reason)),
@@ -50,7 +52,7 @@ fn call(
     }
 }
 
-/// geth's text for a call that fails before it runs.
+/// Returns geth's error for a call that fails validation before it executes.
 pub(crate) fn invalid_call(
     simulation: &Simulation<'_>,
     invalid: &InvalidTransaction,

@@ -49,14 +49,15 @@ pub(crate) fn register(module: &mut Module) {
     module.add_cancellable(Run::Call, "eth_callMany", BUNDLES, call_many);
 }
 
-/// Bundles of calls, and the state that they begin with.
+/// Executes bundles of calls in sequence, each call on the state left by the previous ones.
 pub(crate) struct Bundles<'a> {
     simulation: Simulation<'a>,
     bundles: BundleList,
 }
 
 impl<'a> Bundles<'a> {
-    /// `context` names the block and the position in it; the default is after its last transaction.
+    /// Prepares the state on which the first bundle executes. `context` names the block and the
+    /// position in it; the default is after its last transaction.
     pub(crate) fn prepare(
         api: &Api,
         bundles: BundleList,

@@ -44,11 +44,12 @@ struct Resource {
 #[derive(Clone, Copy, Debug, Serialize)]
 #[serde(tag = "type", rename_all = "camelCase", rename_all_fields = "camelCase")]
 enum DeleteStrategy {
-    /// Data are deleted after this many blocks.
+    /// Data is deleted once it is `retention_blocks` blocks old.
     Window { retention_blocks: U64 },
 }
 
-/// States and blocks each stay for as long as the operator wants.
+/// Returns the available history of each resource. The operator sets the retention of states and of
+/// blocks separately.
 fn capabilities(api: &Api) -> RpcResult<Capabilities> {
     let resource = |oldest: u64, retention: u64| Resource {
         disabled: false,
@@ -57,15 +58,15 @@ fn capabilities(api: &Api) -> RpcResult<Capabilities> {
             .then(|| DeleteStrategy::Window { retention_blocks: U64::from(retention) }),
     };
     let head = api.store.head();
-    let kept = resource(api.store.first_block()?, api.store.blocks_kept());
+    let blocks = resource(api.store.first_block()?, api.store.blocks_kept());
     let state = resource(api.store.oldest_state(), api.store.history_blocks());
     Ok(Capabilities {
         head: Head { number: U64::from(head.number), hash: head.hash() },
         state,
-        tx: kept,
-        logs: kept,
-        receipts: kept,
-        blocks: kept,
+        tx: blocks,
+        logs: blocks,
+        receipts: blocks,
+        blocks,
         stateproofs: state,
     })
 }

@@ -1,4 +1,5 @@
-//! The chain's identity and height.
+//! Methods for the chain id, the head's number, the sync status and other basic facts about the
+//! node.
 
 use crate::{
     context::api::Api,
@@ -21,7 +22,7 @@ pub(crate) fn register(module: &mut Module) {
     module.add(Run::Inline, "eth_syncing", LOCAL_READ, |api, ()| {
         Ok(SyncProgress::of(api).map_or_else(|| json!(false), |progress| json!(progress)))
     });
-    // Clients keep their keys, except for those of a development chain.
+    // Clients hold their own keys, except for the accounts of a development chain.
     module.add(Run::Inline, "eth_accounts", LOCAL_READ, |api, ()| Ok(api.accounts()));
     module.add(Run::Inline, "eth_coinbase", LOCAL_READ, |api, ()| {
         Ok(api.next_options().fee_recipient)
@@ -31,7 +32,7 @@ pub(crate) fn register(module: &mut Module) {
         let is_driven = api.store.genesis().options.engine || api.backend.follower().is_some();
         Ok(!is_driven && api.cluster.borrow().leader.is_some())
     });
-    // eth/68, the last version of the wire protocol that has receipts and headers as here.
+    // eth/68, the last version of the wire protocol whose receipts and headers match this node's.
     module.add(Run::Inline, "eth_protocolVersion", LOCAL_READ, |_, ()| Ok(U64::from(68)));
 }
 

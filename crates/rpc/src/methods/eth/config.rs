@@ -1,4 +1,4 @@
-//! Which forks are in force and which one comes next (EIP-7910).
+//! `eth_config`: the current, next and last scheduled hardfork (EIP-7910).
 
 use crate::{
     context::api::Api,
@@ -20,14 +20,14 @@ use std::collections::BTreeMap;
 /// The result of `eth_config`.
 #[derive(Debug, Serialize)]
 struct Config {
-    /// The active fork, or `None` if no timestamp-based fork has activated.
+    /// The active hardfork, or `None` if no timestamp-based hardfork has activated.
     current: Option<ForkConfig>,
     next: Option<ForkConfig>,
-    /// The last scheduled fork. Present only if there is a next fork.
+    /// The last scheduled hardfork. Present only if there is a next one.
     last: Option<ForkConfig>,
 }
 
-/// The rules from a time on.
+/// The chain parameters that apply from a hardfork's activation time.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct ForkConfig {
@@ -55,18 +55,18 @@ fn config(api: &Api) -> Config {
     let spec = api.spec();
     let now = api.store.head().timestamp;
     let times = times(&spec);
-    let at = |time: Option<&u64>| time.map(|time| fork_config(api, *time));
+    let config_at = |time: Option<&u64>| time.map(|time| fork_config(api, *time));
     let next = times.iter().find(|time| **time > now);
     Config {
-        current: at(times.iter().rfind(|time| **time <= now)),
-        last: at(times.last().filter(|_| next.is_some())),
-        next: at(next),
+        current: config_at(times.iter().rfind(|time| **time <= now)),
+        last: config_at(times.last().filter(|_| next.is_some())),
+        next: config_at(next),
     }
 }
 
-/// When forks begin, ascending.
+/// Returns the distinct activation timestamps of the hardforks, in ascending order.
 fn times(spec: &ChainSpec) -> Vec<u64> {
-    let time = |fork| spec.activation(fork).as_timestamp();
+    let time = |hardfork| spec.activation(hardfork).as_timestamp();
     let mut times: Vec<u64> = Hardfork::all().filter_map(time).collect();
     times.sort_unstable();
     times.dedup();
@@ -76,27 +76,29 @@ fn times(spec: &ChainSpec) -> Vec<u64> {
 fn fork_config(api: &Api, time: u64) -> ForkConfig {
     let spec = api.spec();
     let genesis = api.store.genesis();
-    let begins_with_genesis = time <= genesis.header.timestamp;
+    let is_active_at_genesis = time <= genesis.header.timestamp;
     let blobs = spec.blob_params(time).map(|params| BlobSchedule {
         target: params.target_blob_count,
         max: params.max_blob_count,
         base_fee_update_fraction: params.update_fraction.try_into().unwrap_or(u64::MAX),
     });
     let header = Header { number: api.store.head_number(), timestamp: time, ..Header::default() };
-    let rules = evm_env(&spec, &header).cfg_env.spec;
-    let precompiles = Precompiles::new(PrecompileSpecId::from_spec_id(rules));
+    let spec_id = evm_env(&spec, &header).cfg_env.spec;
+    let precompiles = Precompiles::new(PrecompileSpecId::from_spec_id(spec_id));
     let precompiles = precompiles.inner().iter();
     ForkConfig {
-        activation_time: if begins_with_genesis { 0 } else { time },
+        activation_time: if is_active_at_genesis { 0 } else { time },
         blob_schedule: blobs,
         chain_id: U64::from(spec.chain_id),
         fork_id: fork_id(api, time),
-        precompiles: precompiles.map(|(at, code)| (code.id().name().to_owned(), *at)).collect(),
+        precompiles: precompiles
+            .map(|(address, precompile)| (precompile.id().name().to_owned(), *address))
+            .collect(),
         system_contracts: system_contracts(&spec, time),
     }
 }
 
-// A new hard fork may add system contracts.
+// A new hardfork may add system contracts.
 const _: () = Hardfork::Amsterdam.assert_newest();
 
 fn system_contracts(spec: &ChainSpec, time: u64) -> BTreeMap<String, Address> {
@@ -113,19 +115,21 @@ fn system_contracts(spec: &ChainSpec, time: u64) -> BTreeMap<String, Address> {
     contracts.into_iter().map(|(contract, address)| (contract.to_string(), address)).collect()
 }
 
-/// EIP-6122: the hash over the genesis block and every fork up to a time, each once.
+/// Returns the fork hash of EIP-6122: a checksum of the genesis hash and of every distinct hardfork
+/// activation up to `time`.
 fn fork_id(api: &Api, time: u64) -> Bytes {
     let genesis = api.store.genesis();
     let spec = api.spec();
-    let keys = Hardfork::all().filter(|fork| !fork.begins_at_time()).flat_map(Hardfork::keys);
+    let keys =
+        Hardfork::all().filter(|hardfork| !hardfork.begins_at_time()).flat_map(Hardfork::keys);
     let mut blocks: Vec<u64> =
         keys.filter_map(|key| key.value(spec.config())).filter(|block| *block > 0).collect();
     blocks.sort_unstable();
     blocks.dedup();
-    let later = |at: &u64| *at > genesis.header.timestamp && *at <= time;
+    let is_included = |timestamp: &u64| *timestamp > genesis.header.timestamp && *timestamp <= time;
     let mut hash = ForkHash::from(genesis.hash());
-    for fork in blocks.into_iter().chain(times(&spec).into_iter().filter(later)) {
-        hash += fork;
+    for activation in blocks.into_iter().chain(times(&spec).into_iter().filter(is_included)) {
+        hash += activation;
     }
     Bytes::copy_from_slice(&hash.0)
 }

@@ -22,9 +22,9 @@ use revm::{
     primitives::hardfork::SpecId,
 };
 
-/// Gas of a plain transfer to an account that exists.
+/// Gas cost of a plain value transfer to an existing account.
 const TRANSFER_GAS: u64 = 21_000;
-/// The least gas of a transaction from Amsterdam on (EIP-2780).
+/// Minimum gas cost of a transaction from Amsterdam on (EIP-2780).
 const TX_GAS_MIN_AMSTERDAM: u64 = 12_000;
 /// Gas that a call with value gives its callee for free (EIP-150).
 const CALL_STIPEND: u64 = 2_300;
@@ -47,22 +47,23 @@ pub(crate) fn estimate_gas(
             // in.
             let head = api.state(latest)?;
             let mut header = api.next_header(&head.header);
-            let is_short =
+            let is_below_base_fee =
                 header.base_fee_per_gas.is_some_and(|next| fee_cap(&request) < U256::from(next));
-            if is_short && !api.has_test_methods() {
-                // A transaction may wait for the base fee to fall. geth asks for the head's.
+            if is_below_base_fee && !api.has_test_methods() {
+                // A transaction may wait for the base fee to fall. geth checks against the head's
+                // base fee.
                 header.base_fee_per_gas = head.header.base_fee_per_gas.or(header.base_fee_per_gas);
             }
             Simulation::of_call(api, head.view, &header, overrides, cancel)?
         }
     };
-    let amsterdam = simulation.env.cfg_env.spec >= SpecId::AMSTERDAM;
-    let gas_min = if amsterdam { TX_GAS_MIN_AMSTERDAM } else { TRANSFER_GAS };
+    let is_amsterdam = simulation.env.cfg_env.spec >= SpecId::AMSTERDAM;
+    let gas_min = if is_amsterdam { TX_GAS_MIN_AMSTERDAM } else { TRANSFER_GAS };
     let mut high = match request.gas {
         Some(gas) if gas >= gas_min => gas,
         _ => simulation.env.block_env.gas_limit,
     };
-    if amsterdam {
+    if is_amsterdam {
         // A transaction's gas beyond the cap is for state gas alone (EIP-8037), as in a block.
         simulation.env.cfg_env.tx_gas_limit_cap = None;
         high = high.min(TX_GAS_MAX_AMSTERDAM);
@@ -88,7 +89,7 @@ pub(crate) fn estimate_gas(
     estimate.map(U64::from)
 }
 
-/// The most gas that the sender can pay for.
+/// Returns the highest gas limit that the sender can pay for.
 fn gas_allowance(simulation: &mut Simulation<'_>, request: &TransactionRequest) -> RpcResult<u64> {
     let fee_cap = fee_cap(request);
     if fee_cap.is_zero() {
@@ -115,10 +116,11 @@ enum Attempt {
     Ok { used: u64, peak: u64 },
     /// The gas limit is too low.
     OutOfGas,
-    /// No gas limit helps.
+    /// The transaction fails for a reason other than its gas limit.
     Failed(RpcError),
 }
 
+/// Searches for the lowest gas limit with which a transaction succeeds.
 struct Search<'a> {
     simulation: Simulation<'a>,
     tx: TxEnv,
@@ -174,7 +176,7 @@ impl Search<'_> {
             self.narrow(likely, &mut low, &mut high)?;
         }
         while low + 1 < high {
-            // geth's error ratio of 1.5 %: the exact figure is not worth its runs.
+            // geth's error ratio of 1.5 %: an exact result is not worth further runs.
             if u128::from(high - low) * 1_000 < u128::from(high) * 15 {
                 break;
             }
@@ -203,9 +205,9 @@ impl Search<'_> {
     /// transaction whose estimate fails, so no block will print these lines.
     fn print_revert(&mut self, api: &Api, gas_limit: u64, output: &[u8]) {
         let tx = TxEnv { gas_limit, ..self.tx.clone() };
-        let mut watching = (ConsoleLogs::default(), self.simulation.stopper());
-        if self.simulation.run_with(tx, &mut watching).is_ok() && !fork::has_guessed() {
-            let mut lines = watching.0.into_lines();
+        let mut inspectors = (ConsoleLogs::default(), self.simulation.stopper());
+        if self.simulation.run_with(tx, &mut inspectors).is_ok() && !fork::has_guessed() {
+            let mut lines = inspectors.0.into_lines();
             lines.push(reverted_call_text("eth_estimateGas", &self.tx, output));
             api.print_lines(lines.into_iter().map(|text| ActivityKind::RevertedCall.line(text)));
         }

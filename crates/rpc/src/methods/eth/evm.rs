@@ -1,4 +1,4 @@
-//! Running a call on a state, without changing it.
+//! Executes calls on a cached copy of the state, for `eth_call`, gas estimation and tracing.
 
 use crate::{
     context::{
@@ -50,7 +50,8 @@ pub(crate) type CallState = CacheDB<CallDatabase>;
 pub(crate) type CallParams =
     (TransactionArgs, Option<BlockId>, Option<StateOverrides>, Option<BlockOverrides>);
 
-/// A state, a block environment and the overrides of one request.
+/// Executes the calls of one request on a state and a block environment, with the request's
+/// overrides. Changes stay in its cache.
 pub(crate) struct Simulation<'a> {
     pub(crate) state: CallState,
     pub(crate) env: EvmEnv,
@@ -69,11 +70,11 @@ pub(crate) struct Simulation<'a> {
 /// include, which each method reports in its own way. The outer error ends the request.
 pub(crate) type RunResult<T> = RpcResult<Result<T, InvalidTransaction>>;
 
-/// Any inspector of a simulation.
+/// A type-erased inspector for a [`Simulation`].
 pub(crate) type DynInspector<'a> = dyn for<'s> Inspector<EthEvmContext<&'s mut CallState>> + 'a;
 
 impl<'a> Simulation<'a> {
-    /// The state at a block, with overrides of it and of the block.
+    /// Creates a simulation on the state at a block, with state and block overrides.
     pub(crate) fn at(
         api: &Api,
         id: BlockId,
@@ -84,13 +85,17 @@ impl<'a> Simulation<'a> {
             let (view, header) = api.pending_state()?;
             return Self::of_call(api, in_trial(view), &header, overrides, cancel);
         }
-        let at = api.state(id)?;
-        let header =
-            if id.is_pending() { api.next_header(&at.header) } else { at.header.into_inner() };
-        Self::of_call(api, at.view, &header, overrides, cancel)
+        let block_state = api.state(id)?;
+        let header = if id.is_pending() {
+            api.next_header(&block_state.header)
+        } else {
+            block_state.header.into_inner()
+        };
+        Self::of_call(api, block_state.view, &header, overrides, cancel)
     }
 
-    /// A state in the environment of any header, with overrides of both.
+    /// Creates a simulation for calls on `view` in the environment of `header`, with state and
+    /// block overrides.
     pub(crate) fn of_call(
         api: &Api,
         view: StateView,
@@ -121,7 +126,8 @@ impl<'a> Simulation<'a> {
         self.header = header.clone();
     }
 
-    /// Creates a simulation of a state as it is, in the environment of a header.
+    /// Creates a simulation on `view` in the environment of `header`, without overrides and with
+    /// all checks of a block's transactions.
     pub(crate) fn new(
         api: &Api,
         view: StateView,
@@ -147,14 +153,14 @@ impl<'a> Simulation<'a> {
     /// code and the gas limit.
     pub(crate) fn relax_checks(&mut self) {
         let gas_max = self.execution_gas_cap();
-        let rules = &mut self.env.cfg_env;
-        rules.disable_nonce_check = true;
-        rules.disable_eip3607 = true;
-        rules.disable_block_gas_limit = true;
+        let cfg = &mut self.env.cfg_env;
+        cfg.disable_nonce_check = true;
+        cfg.disable_eip3607 = true;
+        cfg.disable_block_gas_limit = true;
         // From Amsterdam on this bounds execution gas, and the rest is for state gas alone
         // (EIP-8037).
-        let amsterdam = rules.spec >= SpecId::AMSTERDAM;
-        rules.tx_gas_limit_cap = Some(if amsterdam { gas_max } else { u64::MAX });
+        let is_amsterdam = cfg.spec >= SpecId::AMSTERDAM;
+        cfg.tx_gas_limit_cap = Some(if is_amsterdam { gas_max } else { u64::MAX });
     }
 
     /// Returns the most gas that one request may execute, be it a call, an estimate or a
@@ -163,7 +169,8 @@ impl<'a> Simulation<'a> {
         self.rules.gas_max
     }
 
-    /// The most gas of a call. From Amsterdam on, state gas may take it up to the block's limit.
+    /// Returns the highest gas limit of a call. From Amsterdam on, state gas may take it up to the
+    /// block's limit.
     pub(crate) fn gas_cap(&self) -> u64 {
         if self.env.cfg_env.spec >= SpecId::AMSTERDAM && self.rules.adds_state_gas {
             self.env.block_env.gas_limit.max(self.execution_gas_cap())
@@ -232,12 +239,12 @@ impl<'a> Simulation<'a> {
         })
     }
 
-    /// Returns an account of the state; a missing one is empty.
+    /// Returns an account from the state, or an empty account if it does not exist.
     pub(crate) fn account(&mut self, address: Address) -> RpcResult<AccountInfo> {
         Ok(self.state.basic(address).map_err(RpcError::server)?.unwrap_or_default())
     }
 
-    /// Returns an error if the client is gone or the time is up.
+    /// Returns an error if the client has disconnected or the request has timed out.
     pub(crate) fn check_time(&self) -> RpcResult<()> {
         if self.cancel.is_set() { Err(timeout_error()) } else { Ok(()) }
     }
@@ -263,8 +270,8 @@ impl<'a> Simulation<'a> {
         let base_fee = u128::from(self.env.block_env.basefee);
         let cap = request.max_fee_per_gas;
         let tip = request.max_priority_fee_per_gas;
-        let short = cap.filter(|fee| (1..base_fee).contains(fee));
-        request.max_fee_per_gas = short.map(|_| base_fee).or(cap);
+        let cap_below_base_fee = cap.filter(|fee| (1..base_fee).contains(fee));
+        request.max_fee_per_gas = cap_below_base_fee.map(|_| base_fee).or(cap);
         // The conversion refuses a blob fee together with `gasPrice`, or without blobs.
         let has_blobs = request.blob_versioned_hashes.is_some();
         let blob_fee_cap = request.max_fee_per_blob_gas.take().filter(|_| has_blobs);
@@ -278,7 +285,7 @@ impl<'a> Simulation<'a> {
         if tx.kind.is_create() && !tx.authorization_list.is_empty() {
             return Err(RpcError::server("EIP-7702 transaction cannot be used to create contract"));
         }
-        tx.gas_price = short.unwrap_or(tx.gas_price);
+        tx.gas_price = cap_below_base_fee.unwrap_or(tx.gas_price);
         tx.max_fee_per_blob_gas = blob_fee_cap.unwrap_or(0);
         self.waive_unpriced_blobs(&tx);
         if tx.kind.is_create() && self.env.cfg_env.spec >= SpecId::AMSTERDAM {
@@ -297,14 +304,14 @@ impl<'a> Simulation<'a> {
 
     /// Runs a transaction without committing its state changes.
     pub(crate) fn run(&mut self, tx: TxEnv) -> RunResult<ExecutionResult> {
-        Ok(self.run_with(tx, &mut self.stopper())?.map(|ran| ran.result))
+        Ok(self.run_with(tx, &mut self.stopper())?.map(|executed| executed.result))
     }
 
     /// Runs a transaction and commits its state changes.
     pub(crate) fn commit(&mut self, tx: TxEnv) -> RunResult<ExecutionResult> {
-        Ok(self.run_with(tx, &mut self.stopper())?.map(|ran| {
-            self.state.commit(ran.state);
-            ran.result
+        Ok(self.run_with(tx, &mut self.stopper())?.map(|executed| {
+            self.state.commit(executed.state);
+            executed.result
         }))
     }
 
@@ -317,9 +324,9 @@ impl<'a> Simulation<'a> {
     where
         I: for<'s> Inspector<EthEvmContext<&'s mut CallState>> + ?Sized,
     {
-        let ran = self.transact(tx.clone(), inspector)?;
+        let outcome = self.transact(tx.clone(), inspector)?;
         self.unknown_opcode = None;
-        if let Ok(ResultAndState { result: ExecutionResult::Halt { reason, .. }, .. }) = &ran
+        if let Ok(ResultAndState { result: ExecutionResult::Halt { reason, .. }, .. }) = &outcome
             && matches!(reason, HaltReason::OpcodeNotFound | HaltReason::NotActivated)
         {
             // revm does not report the opcode. A second run finds it, at no cost to other calls.
@@ -327,7 +334,7 @@ impl<'a> Simulation<'a> {
             let _same_outcome = self.transact::<DynInspector<'_>>(tx, &mut recorder)?;
             self.unknown_opcode = recorder.0.0;
         }
-        Ok(ran)
+        Ok(outcome)
     }
 
     fn transact<I>(&mut self, tx: TxEnv, inspector: &mut I) -> RunResult<ResultAndState>
@@ -339,16 +346,16 @@ impl<'a> Simulation<'a> {
         let evm = factory.create_evm_with_inspector(&mut self.state, env, inspector);
         let mut evm = blockraft_execution::with_block_instructions(evm, true);
         if !self.overridden.is_empty() {
-            // As in geth, the usual addresses are warm whatever runs there, and one that a
-            // precompile moves to is cold.
-            let usual = evm.precompiles().addresses().copied().collect();
-            evm.ctx_mut().journaled_state.warm_precompiles(&usual);
+            // As in geth, the standard precompile addresses are warm whatever runs there, and the
+            // target of a move is cold.
+            let standard_addresses = evm.precompiles().addresses().copied().collect();
+            evm.ctx_mut().journaled_state.warm_precompiles(&standard_addresses);
             replace_precompiles(evm.precompiles_mut(), &self.overridden)?;
         }
         let outcome = evm.transact_raw(tx);
         self.check_time()?;
         match outcome {
-            Ok(ran) => Ok(Ok(ran)),
+            Ok(executed) => Ok(Ok(executed)),
             Err(EVMError::Transaction(invalid)) => Ok(Err(invalid)),
             // A tracer has reached its memory limit.
             Err(EVMError::Custom(text)) => Err(RpcError::server(text)),
@@ -371,7 +378,7 @@ impl<'a> Simulation<'a> {
         RpcError::server(self.halt_text(reason)).with_kind(ErrorKind::Halt(reason.clone()))
     }
 
-    /// geth's words for a transaction that no block could include.
+    /// Returns geth's error text for a transaction that no block could include.
     pub(crate) fn invalid_text(&self, invalid: &InvalidTransaction, tx: &TxEnv) -> String {
         let from = tx.caller;
         match invalid {
@@ -416,7 +423,7 @@ impl<'a> Simulation<'a> {
     }
 }
 
-/// Moves precompiles as the overrides ask, and removes those at overridden addresses.
+/// Moves precompiles as the overrides specify, and removes those at overridden addresses.
 pub(crate) fn replace_precompiles(
     precompiles: &mut PrecompilesMap,
     overridden: &[(Address, Option<Address>)],
@@ -452,7 +459,8 @@ pub(crate) struct CancelInspector {
 
 impl<CTX> Inspector<CTX> for CancelInspector {
     fn step(&mut self, interpreter: &mut Interpreter, _: &mut CTX) {
-        // Every 256th instruction: the check costs more than most instructions do.
+        // Check only every 256th instruction, because the check costs more than most instructions
+        // do.
         self.step_count = self.step_count.wrapping_add(1);
         if self.step_count == 0 && self.cancel.is_set() {
             // All parent frames halt in the same way. `run_with` reports the real reason.
@@ -472,7 +480,7 @@ impl<CTX> Inspector<CTX> for LastOpcode {
     }
 }
 
-/// geth's words for a run that used up its gas without reverting (`core/vm/errors.go`).
+/// Returns geth's error text for an exceptional halt (`core/vm/errors.go`).
 /// [`Simulation::halt_text`] adds the opcode.
 pub(crate) fn halt_text(reason: &HaltReason) -> String {
     match reason {
@@ -500,7 +508,8 @@ pub(crate) fn halt_text(reason: &HaltReason) -> String {
     .to_owned()
 }
 
-/// The price per gas that the sender must be able to pay; zero for none.
+/// Returns the price per gas that the sender must be able to pay, or zero if the request names
+/// none.
 pub(crate) fn fee_cap(request: &TransactionRequest) -> U256 {
     U256::from(request.max_fee_per_gas.or(request.gas_price).unwrap_or(0))
 }

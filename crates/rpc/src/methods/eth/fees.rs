@@ -1,4 +1,4 @@
-//! Fees: those of the next block, a suggested tip, and those of earlier blocks.
+//! Fee methods: the next block's base fees, the gas price oracle and `eth_feeHistory`.
 
 use crate::{
     context::{
@@ -27,20 +27,20 @@ use blockraft_primitives::{
 use jsonrpsee::types::Params;
 use std::sync::Arc;
 
-/// Blocks that the tip oracle looks back (geth: 20).
+/// Number of recent blocks that the gas price oracle samples (geth: 20).
 const ORACLE_BLOCK_COUNT: u64 = 20;
 /// How many of each block's lowest tips the gas price oracle samples (geth: 3).
 const ORACLE_TIPS_PER_BLOCK: usize = 3;
-/// The percentile of those tips that it suggests (geth: 60 %).
+/// The percentile of the sampled tips that the gas price oracle suggests (geth: 60 %).
 const ORACLE_PERCENTILE: usize = 60;
 /// The suggested tip in wei when a higher tip would bring no advantage.
 const TIP_DEFAULT: u128 = 1;
-/// The most blocks of a fee history that counts as a short read.
+/// Maximum number of blocks in an `eth_feeHistory` request that counts as a short read.
 const SHORT_HISTORY_BLOCK_COUNT_MAX: u64 = 32;
 
 type HistoryParams = (Quantity, BlockNumberOrTag, Option<Vec<f64>>);
 
-/// The limit of `eth_feeHistory`.
+/// The limit on the number of reward percentiles in `eth_feeHistory`.
 const PERCENTILE_LIMIT: ListLimit = ListLimit {
     items: "percentiles",
     count_max: RPC_FEE_HISTORY_PERCENTILE_COUNT_MAX,
@@ -59,15 +59,15 @@ pub(crate) fn register(module: &mut Module) {
         lists: &[PERCENTILE_LIMIT],
         ..read_of(BlockParam::At(1), ForkRoute::Range(RangeRoute::FeeHistory))
     };
-    let if_known = Run::ShortReadIf(|api, _| {
+    let short_if_cached = Run::ShortReadIf(|api, _| {
         let head = api.store.shared_head().hash();
         api.finality().is_none() || api.tip_at.lock().is_some_and(|(hash, _)| hash == head)
     });
-    module.add(if_known, "eth_gasPrice", suggestion, |api, ()| {
+    module.add(short_if_cached, "eth_gasPrice", suggestion, |api, ()| {
         let base_fee = u128::from(api.next_base_fee().unwrap_or(0));
         Ok(U256::from(base_fee + api.suggested_tip()?))
     });
-    module.add(if_known, "eth_maxPriorityFeePerGas", suggestion, |api, ()| {
+    module.add(short_if_cached, "eth_maxPriorityFeePerGas", suggestion, |api, ()| {
         Ok(U256::from(api.suggested_tip()?))
     });
     module.add(Run::Inline, "eth_baseFee", LOCAL_READ, |api, ()| {
@@ -85,22 +85,22 @@ pub(crate) fn register(module: &mut Module) {
 }
 
 impl Api {
-    /// Returns the wei a gas that a transaction should add to the base fee. A cluster's own blocks
-    /// go by age, so the least that it takes is enough. Only where a consensus client drives the
-    /// chain, others build blocks and recent tips count.
+    /// Returns the suggested priority fee in wei per gas. A cluster orders transactions by age, so
+    /// its minimum tip is enough. Recent tips matter only where a consensus client drives the
+    /// chain, because other nodes build blocks there.
     pub(crate) fn suggested_tip(&self) -> RpcResult<u128> {
         if self.is_gasless() {
             return Ok(0);
         }
         let head = self.store.shared_head();
-        let least = self.next_options().min_priority_fee;
+        let tip_min = self.next_options().min_priority_fee;
         if self.finality().is_none() {
-            return Ok(TIP_DEFAULT.max(least.into()));
+            return Ok(TIP_DEFAULT.max(tip_min.into()));
         }
         // Cache the result: wallets request it before every transaction, and scanning large blocks
         // is slow.
-        let known = self.tip_at.lock().filter(|(hash, _)| *hash == head.hash());
-        let tip = match known {
+        let cached = self.tip_at.lock().filter(|(hash, _)| *hash == head.hash());
+        let tip = match cached {
             Some((_, tip)) => tip,
             None => {
                 let tip = self.recent_tip(head.number)?;
@@ -108,7 +108,7 @@ impl Api {
                 tip
             }
         };
-        Ok(tip.max(least.into()))
+        Ok(tip.max(tip_min.into()))
     }
 
     fn recent_tip(&self, head: u64) -> RpcResult<u128> {
@@ -117,24 +117,24 @@ impl Api {
             head.saturating_sub(ORACLE_BLOCK_COUNT - 1).max(self.store.first_block()?)..=head
         {
             let Some(block) = self.store.block(number)? else { continue };
-            let mut of_block: Vec<u128> =
+            let mut block_tips: Vec<u128> =
                 (0..block.transactions.len()).filter_map(|index| tip(&block, index)).collect();
-            of_block.sort_unstable();
+            block_tips.sort_unstable();
             // A block with fewer transactions had room for one with any tip.
-            let paid = of_block.into_iter().filter(|tip| *tip > 0);
+            let paid = block_tips.into_iter().filter(|tip| *tip > 0);
             tips.extend(paid.chain(std::iter::repeat(TIP_DEFAULT)).take(ORACLE_TIPS_PER_BLOCK));
         }
         tips.sort_unstable();
-        let place = tips.len().saturating_sub(1) * ORACLE_PERCENTILE / 100;
-        Ok(tips.get(place).copied().unwrap_or(TIP_DEFAULT))
+        let rank = tips.len().saturating_sub(1) * ORACLE_PERCENTILE / 100;
+        Ok(tips.get(rank).copied().unwrap_or(TIP_DEFAULT))
     }
 
     /// Returns the next block's base fee, or `None` before London.
     pub(crate) fn next_base_fee(&self) -> Option<u64> {
         let head = self.store.head();
-        let wanted = self.store.development().controls.next.base_fee;
-        if wanted.is_some() {
-            return wanted;
+        let base_fee_override = self.store.development().controls.next.base_fee;
+        if base_fee_override.is_some() {
+            return base_fee_override;
         }
         if self.is_gasless() {
             return head.base_fee_per_gas.map(|_| 0);
@@ -154,7 +154,7 @@ fn tip(block: &SealedBlock, index: usize) -> Option<u128> {
     block.transactions[index].effective_tip_per_gas(block.header.base_fee_per_gas.unwrap_or(0))
 }
 
-/// Returns whether a history has few blocks, and needs none of their bodies.
+/// Returns whether an `eth_feeHistory` request covers few blocks and needs none of their bodies.
 fn is_short_history(api: &Api, params: &Params<'_>) -> bool {
     let parsed: RpcResult<HistoryParams> = params::parse(params);
     let Ok((Quantity(count), newest, percentiles)) = parsed else { return true };
@@ -232,7 +232,7 @@ fn check_percentiles(percentiles: &[f64]) -> RpcResult<()> {
     Ok(())
 }
 
-/// Base fee and blob base fee of the block after this one.
+/// Returns the base fee and the blob base fee of the block after `header`.
 fn next_fees(api: &Api, header: &Header) -> RpcResult<(u128, u128)> {
     // Read before the child, which may be applied in between.
     let pending = api.next_base_fee();
@@ -243,7 +243,7 @@ fn next_fees(api: &Api, header: &Header) -> RpcResult<(u128, u128)> {
     Ok((base_fee.unwrap_or(0).into(), blob_fee))
 }
 
-/// The tip at each percentile of the block's gas, transactions ordered by tip.
+/// Returns the tip at each percentile of a block's gas, with its transactions ordered by tip.
 fn block_rewards(api: &Api, header: &Sealed<Header>, percentiles: &[f64]) -> RpcResult<Vec<u128>> {
     if header.gas_used == 0 {
         return Ok(vec![0; percentiles.len()]);
@@ -263,7 +263,8 @@ fn block_rewards(api: &Api, header: &Sealed<Header>, percentiles: &[f64]) -> Rpc
     rewards.map(Arc::unwrap_or_clone)
 }
 
-/// Returns a block's entry for the cache of tips, and its bytes.
+/// Returns a block's entry for the tip cache and its size in bytes. The entry lists the distinct
+/// tips in ascending order, each with the cumulative gas used.
 fn load_tips(api: &Api, header: &Sealed<Header>) -> RpcResult<(Vec<(u128, u64)>, usize)> {
     let block = api.store.block(header.number)?.filter(|block| block.hash() == header.hash());
     let block = block.ok_or_else(RpcError::header_not_found)?;
@@ -273,9 +274,9 @@ fn load_tips(api: &Api, header: &Sealed<Header>) -> RpcResult<(Vec<(u128, u64)>,
     by_tip.sort_unstable();
     let mut tips = Vec::new();
     let mut gas = 0;
-    for same in by_tip.chunk_by(|a, b| a.0 == b.0) {
-        gas += same.iter().map(|(_, gas)| gas).sum::<u64>();
-        tips.push((same[0].0, gas));
+    for equal_tips in by_tip.chunk_by(|a, b| a.0 == b.0) {
+        gas += equal_tips.iter().map(|(_, gas)| gas).sum::<u64>();
+        tips.push((equal_tips[0].0, gas));
     }
     tips.shrink_to_fit();
     let bytes = size_of_val(&tips[..]);

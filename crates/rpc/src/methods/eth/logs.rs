@@ -1,4 +1,5 @@
-//! `eth_getLogs`: which logs match, within limits that never make a single block unreadable.
+//! `eth_getLogs` and log filters. The limits on a query never apply to a single block, so every
+//! block's logs can be read.
 
 use crate::{
     context::{
@@ -40,7 +41,7 @@ const LOG_BYTES_MIN: usize = 400;
 /// A search with this many results yields before they are encoded, which takes milliseconds and
 /// cannot yield.
 const YIELDING_LOG_COUNT_MIN: usize = 1000;
-/// The most blocks that a small search reads.
+/// Maximum number of blocks that a log search may read and still count as small.
 const SMALL_SEARCH_BLOCK_COUNT_MAX: usize = 64;
 
 pub(crate) fn register(module: &mut Module) {
@@ -89,8 +90,8 @@ pub(crate) fn is_small_search(api: &Api, params: &Params<'_>, cancel: &CancelTok
     check().unwrap_or(true)
 }
 
-/// The logs that a client wants. An empty topic position still requires a topic there, which
-/// alloy's filter does not keep.
+/// A client's log filter, with its number of topic positions. An empty position still requires a
+/// log to have a topic there, and alloy's filter drops that information.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LogFilter {
     filter: Filter,
@@ -140,12 +141,12 @@ impl LogFilter {
         Ok(self)
     }
 
-    /// The blocks that it names.
+    /// Returns the filter's block range or block hash.
     pub(crate) fn blocks(&self) -> FilterBlockOption {
         self.filter.block_option
     }
 
-    /// The matching logs of one block. The filter's own block range is ignored.
+    /// Returns the matching logs of one block. The filter's own block range is ignored.
     pub(crate) fn matching_logs<'a>(
         &'a self,
         block: &'a SealedBlock,
@@ -179,7 +180,7 @@ impl LogFilter {
         logs.filter(|log| self.matches(&log.inner)).collect()
     }
 
-    /// The query for the log index, sorted so that equal filters give equal queries.
+    /// Returns the query for the log index, sorted so that equal filters give equal queries.
     fn query(&self, from: u64, to: u64) -> LogQuery {
         let mut addresses: Vec<Address> = self.filter.address.iter().copied().collect();
         addresses.sort_unstable();
@@ -193,7 +194,7 @@ impl LogFilter {
 }
 
 impl Api {
-    /// The logs that match, in the order of the chain.
+    /// Returns the logs that match a filter, in chain order.
     pub(crate) fn logs(&self, filter: &LogFilter, cancel: &CancelToken) -> RpcResult<Vec<Log>> {
         let logs = self.find_logs(filter, cancel)?;
         if logs.len() >= YIELDING_LOG_COUNT_MIN {
@@ -230,7 +231,7 @@ impl Api {
         }
     }
 
-    /// The logs that match in blocks `from` to `to`, which exist.
+    /// Returns the matching logs of blocks `from` to `to`, which must exist.
     fn logs_between(
         &self,
         filter: &LogFilter,
@@ -238,29 +239,30 @@ impl Api {
         to: u64,
         cancel: &CancelToken,
     ) -> RpcResult<Vec<Log>> {
-        // The index makes the cost of an address or a topic follow the results, not the range.
+        // With an address or a topic, the index makes the cost depend on the results and not on the
+        // range.
         if filter.filter.address.is_empty() && !filter.filter.has_topics() {
             check_range_len(from, to, RPC_LOGS_BLOCK_RANGE_MAX)?;
         }
         let mut logs = Vec::new();
         let mut data_bytes = 0;
         for found in self.logs_by_block(filter, from, to, cancel)? {
-            let (number, of_block) = found?;
+            let (number, block_logs) = found?;
             // Hex encoding doubles the size.
-            data_bytes += of_block.iter().map(|log| 2 * log.inner.data.data.len()).sum::<usize>();
-            logs.extend(of_block);
+            data_bytes += block_logs.iter().map(|log| 2 * log.inner.data.data.len()).sum::<usize>();
+            logs.extend(block_logs);
             // A single block is always returned whole.
             if to == from {
                 break;
             }
-            let fitting = || from..=number.saturating_sub(1).max(from);
+            let suggested_range = || from..=number.saturating_sub(1).max(from);
             if logs.len() > RPC_LOGS_COUNT_MAX {
-                return Err(too_wide(&format!("results {RPC_LOGS_COUNT_MAX}"), &fitting()));
+                return Err(too_wide(&format!("results {RPC_LOGS_COUNT_MAX}"), &suggested_range()));
             }
             if data_bytes > RPC_RESPONSE_BYTES_MAX as usize {
                 return Err(too_wide(
                     &format!("log data {RPC_RESPONSE_BYTES_MAX} bytes"),
-                    &fitting(),
+                    &suggested_range(),
                 ));
             }
         }
@@ -326,17 +328,18 @@ impl Api {
         let (from, to) = blocks.into_inner();
         let to = to.min(from.saturating_add(RPC_LOGS_BLOCK_RANGE_MAX - 1));
         let mut logs = Vec::new();
-        let mut room = RPC_RESPONSE_BYTES_MAX as usize;
+        let mut bytes_left = RPC_RESPONSE_BYTES_MAX as usize;
         for found in self.logs_by_block(filter, from, to, cancel)? {
-            let (number, of_block) = found?;
-            let size = of_block.iter().map(|log| LOG_BYTES + 2 * log.inner.data.data.len()).sum();
-            let left = room.checked_sub(size);
-            let fits = left.is_some() && logs.len() + of_block.len() <= RPC_LOGS_COUNT_MAX;
+            let (number, block_logs) = found?;
+            let size = block_logs.iter().map(|log| LOG_BYTES + 2 * log.inner.data.data.len()).sum();
+            let bytes_left_after = bytes_left.checked_sub(size);
+            let fits =
+                bytes_left_after.is_some() && logs.len() + block_logs.len() <= RPC_LOGS_COUNT_MAX;
             if !fits && !logs.is_empty() {
                 return Ok((logs, number - 1));
             }
-            room = left.unwrap_or(0);
-            logs.extend(of_block);
+            bytes_left = bytes_left_after.unwrap_or(0);
+            logs.extend(block_logs);
         }
         Ok((logs, to))
     }
@@ -347,26 +350,27 @@ pub(crate) fn check_range(from: u64, to: u64, head: u64) -> RpcResult<()> {
     if from > to {
         return Err(reversed_range());
     }
-    // Cut short, the response would look complete to a client that knows the head from another
-    // node.
+    // A truncated response would look complete to a client that knows the head from another node.
     if to > head {
         return Err(RpcError::invalid_params("block range extends beyond current head block"));
     }
     Ok(())
 }
 
-/// Fails if the inclusive range has more than `most` blocks. The error names a range that fits.
-pub(crate) fn check_range_len(from: u64, to: u64, most: u64) -> RpcResult<()> {
-    if to - from < most {
+/// Fails if the inclusive range has more than `block_count_max` blocks. The error names a range
+/// that fits.
+pub(crate) fn check_range_len(from: u64, to: u64, block_count_max: u64) -> RpcResult<()> {
+    if to - from < block_count_max {
         return Ok(());
     }
-    Err(too_wide(&format!("block range {most}"), &(from..=from + most - 1)))
+    Err(too_wide(&format!("block range {block_count_max}"), &(from..=from + block_count_max - 1)))
 }
 
-/// reth's text, from which indexers read the range as decimal numbers.
-fn too_wide(limit: &str, fitting: &RangeInclusive<u64>) -> RpcError {
-    let from = fitting.start();
-    let to = fitting.end();
+/// Returns the error for a query that exceeds a limit. It has reth's text, from which indexers
+/// parse the suggested range as decimal numbers.
+fn too_wide(limit: &str, suggested_range: &RangeInclusive<u64>) -> RpcError {
+    let from = suggested_range.start();
+    let to = suggested_range.end();
     RpcError::invalid_params(format!("query exceeds max {limit}, retry with the range {from}-{to}"))
 }
 

@@ -6,8 +6,8 @@ use serde::{Deserialize, Deserializer, de::Error as _};
 use serde_json::value::{RawValue, to_raw_value};
 use std::collections::BTreeMap;
 
-/// Overrides by account. Each stays JSON until it is applied, because even an empty one takes
-/// hundreds of bytes when it is decoded.
+/// The state overrides of a call, by account. Each stays JSON until it is applied, because even an
+/// empty one takes hundreds of bytes when it is decoded.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(transparent)]
 pub(crate) struct StateOverrides(BTreeMap<Address, EncodedOverride>);

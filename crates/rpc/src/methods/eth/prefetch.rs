@@ -15,8 +15,9 @@ use futures::future::join_all;
 use std::sync::Arc;
 
 impl Api {
-    /// Errors if a sender cannot be read: admission needs it. A transaction that lacks another
-    /// value is admitted, and waits.
+    /// Fetches the upstream state that raw transactions read. Fails if a sender cannot be fetched,
+    /// because admission needs it. A transaction that lacks any other value is admitted, and waits
+    /// in the pool.
     pub(crate) async fn prefetch(
         self: &Arc<Self>,
         base: &Base,
@@ -26,7 +27,7 @@ impl Api {
         let decoded =
             self.workers.read(move || Ok(raw.iter().filter_map(decode).collect::<Vec<_>>()));
         let transactions = decoded.await.unwrap_or_default();
-        let named = |(sender, tx): &(Address, TxEnvelope)| {
+        let signers_of = |(sender, tx): &(Address, TxEnvelope)| {
             let authorities = tx
                 .authorization_list()
                 .into_iter()
@@ -35,23 +36,27 @@ impl Api {
             authorities.chain([*sender]).collect::<Vec<_>>()
         };
         transactions.iter().for_each(|(_, tx)| base.note_local_transaction(*tx.tx_hash()));
-        let senders = self.store.non_local_accounts(transactions.iter().flat_map(named));
+        let senders = self.store.non_local_accounts(transactions.iter().flat_map(signers_of));
         let senders = base.fetch(senders.into_iter().map(Key::Account).collect::<Vec<_>>());
-        let (senders, trials) =
-            tokio::join!(senders, join_all(transactions.iter().map(|tx| self.try_out(base, tx))));
+        let (senders, trials) = tokio::join!(
+            senders,
+            join_all(transactions.iter().map(|(sender, tx)| self.try_out(base, *sender, tx)))
+        );
         trials.into_iter().try_fold(senders?, |(), trial| trial)?;
         base.wait_until_logged().await
     }
 
-    /// Runs a transaction on the head's state for the sake of its reads. Errors only if the
-    /// client's budget is used up: the builder would fetch for it otherwise.
+    /// Executes a transaction on the head's state to find and fetch the values that it reads. Fails
+    /// only if the client's fetch budget is exhausted, because the builder would otherwise fetch on
+    /// that client's behalf.
     async fn try_out(
         self: &Arc<Self>,
         base: &Base,
-        (sender, tx): &(Address, TxEnvelope),
+        sender: Address,
+        tx: &TxEnvelope,
     ) -> Result<(), StateError> {
         let request = TransactionRequest {
-            from: Some(*sender),
+            from: Some(sender),
             to: Some(tx.kind()),
             gas: Some(tx.gas_limit()),
             value: Some(tx.value()),
@@ -78,7 +83,7 @@ impl Api {
                 Ok(()) => {}
                 Err(error) if Budget::is_used_up() => return Err(error),
                 Err(error) => {
-                    base.hold(*sender, missing, &error);
+                    base.hold(sender, missing, &error);
                     return Ok(());
                 }
             }

@@ -1,4 +1,4 @@
-//! `eth_getProof` (EIP-1186).
+//! `eth_getProof`: Merkle proofs of an account and its storage slots (EIP-1186).
 
 use crate::{
     context::{api::Api, workers::CancelToken},
@@ -17,7 +17,7 @@ use alloy_rpc_types_eth::{EIP1186AccountProofResponse, EIP1186StorageProof};
 use alloy_serde::JsonStorageKey;
 use blockraft_primitives::limits::RPC_PROOF_KEY_COUNT_MAX;
 
-/// The limit on the keys of one proof.
+/// The limit on the number of storage keys in `eth_getProof`.
 const KEY_LIMIT: ListLimit = ListLimit {
     items: "slots",
     count_max: RPC_PROOF_KEY_COUNT_MAX,
@@ -64,7 +64,8 @@ fn get_proof(
     })
 }
 
-/// geth gives a key of full width back as it is, a shorter one as a number.
+/// Returns a storage key as geth echoes it: as a hash if the request gave all 32 bytes, and as a
+/// number otherwise.
 fn storage_key(text: &str, slot: U256) -> JsonStorageKey {
     let digits = text.strip_prefix("0x").unwrap_or(text);
     if digits.len() == 64 {

@@ -1,4 +1,4 @@
-//! Rebuilds the state inside a block by executing its transactions again.
+//! Reconstructs the state inside a block by re-executing its transactions.
 
 use super::evm::Simulation;
 use crate::{
@@ -23,7 +23,7 @@ use revm::{
 };
 use std::{ops::Range, sync::Arc};
 
-/// The state that a block's transactions began with, under the block's own rules.
+/// Returns the state before a block's first transaction, in that block's environment.
 pub(crate) fn state_before_block<'a>(
     api: &Api,
     header: &Header,
@@ -36,8 +36,8 @@ pub(crate) fn state_before_block<'a>(
         // As when the block was built: the old values of these slots are not fetched.
         let view = api.state(parent.into())?.view;
         for (address, slot) in overwritten_slots(&view, &api.spec(), parent, header.timestamp) {
-            let set = simulation.state.insert_account_storage(address, slot, U256::MAX);
-            set.map_err(RpcError::server)?;
+            let inserted = simulation.state.insert_account_storage(address, slot, U256::MAX);
+            inserted.map_err(RpcError::server)?;
         }
     }
     simulation.enter_block(header);
@@ -48,8 +48,9 @@ pub(crate) fn state_before_block<'a>(
     Ok(simulation)
 }
 
-/// The state that a transaction of a stored block ran on. It resumes from earlier requests, so that
-/// tracing a block's transactions one by one, in any order, replays each only once.
+/// Returns the state before a transaction of a stored block. It resumes from the cached work of
+/// earlier requests, so that tracing a block's transactions one by one, in any order, re-executes
+/// each only once.
 pub(crate) fn state_before_transaction<'a>(
     api: &Api,
     header: &Sealed<Header>,
@@ -66,30 +67,30 @@ pub(crate) fn state_before_transaction<'a>(
     let cache = &api.caches.replays;
     let writes =
         cache.get(&key).unwrap_or_else(|| Arc::new(RwLock::new(BlockWrites::new(&system_calls))));
-    let known = writes.read().count.min(index);
-    simulation.state.db.resume(writes.clone(), known);
-    let replayed = transactions(api, header, known..index)?.iter().try_for_each(|earlier| {
-        let mut stopper = simulation.stopper();
-        let ran = simulation
-            .run_with(env_of(&earlier.transaction), &mut stopper)?
+    let cached_count = writes.read().count.min(index);
+    simulation.state.db.resume(writes.clone(), cached_count);
+    let outcome = transactions(api, header, cached_count..index)?.iter().try_for_each(|earlier| {
+        let mut cancel_inspector = simulation.stopper();
+        let executed = simulation
+            .run_with(env_of(&earlier.transaction), &mut cancel_inspector)?
             .map_err(RpcError::server)?;
         let mut writes = writes.write();
-        // Another request may be replaying the same block.
+        // Another request may be re-executing the same block.
         if writes.count == earlier.index && writes.bytes < RPC_REPLAY_CACHE_BYTES_MAX / 2 {
-            writes.push(&ran.state);
+            writes.push(&executed.state);
         }
-        simulation.state.commit(ran.state);
+        simulation.state.commit(executed.state);
         Ok(())
     });
     // Progress is kept after a timeout too.
-    if known < index {
+    if cached_count < index {
         let bytes = writes.read().bytes;
         cache.insert(key, writes, bytes);
     }
-    replayed.map(|()| simulation)
+    outcome.map(|()| simulation)
 }
 
-/// Returns the state before a transaction without the cache of earlier replays.
+/// Returns the state before a transaction without the cache of earlier re-executions.
 fn replay_from_start<'a>(
     api: &Api,
     header: &Sealed<Header>,
@@ -115,35 +116,37 @@ fn transactions(
     Ok(excerpt.ok_or_else(|| RpcError::server("block not found"))?.transactions)
 }
 
-/// The state inside a block, before its transaction at `index`, for a call that is in no block.
+/// Returns the state before a block's transaction at `index`, prepared for calls.
 /// Every change of the block is in the simulation's own cache, where it can be listed.
 pub(crate) fn state_inside_block<'a>(
     api: &Api,
     id: BlockId,
     index: usize,
-    (state, block): (Option<StateOverrides>, Option<BlockOverrides>),
+    overrides: (Option<StateOverrides>, Option<BlockOverrides>),
     cancel: &'a CancelToken,
 ) -> RpcResult<Simulation<'a>> {
-    let found = api.block(id)?.ok_or_else(|| RpcError::server("block not found"))?;
-    let count = found.transactions.len();
+    let block = api.block(id)?.ok_or_else(|| RpcError::server("block not found"))?;
+    let count = block.transactions.len();
     if index > count {
         let text = format!("transaction index {index} out of range: the block has {count}");
         return Err(RpcError::server(text));
     }
-    let mut simulation = state_before_block(api, &found.header, cancel)?;
-    for earlier in &found.transactions[..index] {
+    let mut simulation = state_before_block(api, &block.header, cancel)?;
+    for earlier in &block.transactions[..index] {
         simulation.commit(env_of(earlier))?.map_err(RpcError::server)?;
     }
-    simulation.prepare_calls(state, block)?;
+    let (state_overrides, block_overrides) = overrides;
+    simulation.prepare_calls(state_overrides, block_overrides)?;
     Ok(simulation)
 }
 
-/// Runs one of a block's transactions again.
+/// Re-executes a transaction of the chain on its original state.
 pub(crate) fn run_again(
     api: &Api,
-    (header, tx): &Located,
+    located: &Located,
     cancel: &CancelToken,
 ) -> RpcResult<ExecutionResult> {
+    let (header, tx) = located;
     let mut simulation = state_before_transaction(api, header, tx.index, cancel)?;
     simulation.run(env_of(&tx.transaction))?.map_err(RpcError::server)
 }

@@ -1,5 +1,5 @@
-//! `eth_simulateV1`: blocks that could follow a block, run one after the other and then forgotten
-//! (ethereum/execution-apis, `src/eth/execute.yaml`).
+//! `eth_simulateV1`: executes a sequence of hypothetical blocks on top of a block, and discards
+//! their state (ethereum/execution-apis, `src/eth/execute.yaml`).
 
 mod accesses;
 mod changes;
@@ -28,7 +28,7 @@ use simulator::Simulator;
 
 pub(crate) use changes::changes;
 
-/// The path to the calls of each block.
+/// The JSON path to the calls of each simulated block.
 const CALLS: &[Step] =
     &[Step::Index(0), Step::Field("blockStateCalls"), Step::Each, Step::Field("calls")];
 
@@ -60,7 +60,8 @@ pub(crate) fn register(module: &mut Module) {
 
 /// The parameters of `eth_simulateV1`.
 #[derive(Debug, Deserialize)]
-#[serde(rename_all = "camelCase")]
+// `expecting` fixes the text that clients see in decoding errors.
+#[serde(rename_all = "camelCase", expecting = "struct Payload")]
 struct Payload {
     block_state_calls: Vec<BlockCalls>,
     #[serde(flatten)]
@@ -70,19 +71,19 @@ struct Payload {
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct Options {
-    /// Ether that moves shows among a call's logs.
+    /// Whether value transfers are reported as logs of a call.
     trace_transfers: bool,
-    /// Nonces and base fees count as in a real block.
+    /// Whether nonces and base fees are validated as in a real block.
     validation: bool,
     return_full_transactions: bool,
 }
 
-/// One block of a simulation.
+/// The calls and overrides of one block in an `eth_simulateV1` request.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct BlockCalls {
     block_overrides: Option<HeaderOverrides>,
-    /// Written before the block runs.
+    /// State overrides, which are applied before the block executes.
     state_overrides: Option<StateOverrides>,
     calls: Vec<TransactionArgs>,
 }

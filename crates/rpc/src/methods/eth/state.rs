@@ -1,4 +1,4 @@
-//! Balances, nonces, code and storage at a block.
+//! Methods that read balances, nonces, code and storage at a block.
 
 use crate::{
     context::{api::Api, fork::in_trial, workers::CancelToken},
@@ -21,7 +21,7 @@ use blockraft_storage::StateView;
 use jsonrpsee::types::Params;
 use std::collections::BTreeMap;
 
-/// The limit of `eth_getStorageValues`.
+/// The limit on the number of slots in `eth_getStorageValues`.
 const SLOT_LIMIT: ListLimit = ListLimit {
     items: "slots",
     count_max: RPC_STORAGE_VALUE_COUNT_MAX,
@@ -44,7 +44,8 @@ pub(crate) fn register(module: &mut Module) {
     module.add(Run::Read, "eth_getAccountInfo", state_at(1), get_account_info);
 }
 
-/// Returns whether the request is sure not to run the pool's transactions.
+/// Returns whether the request certainly does not name the `pending` block, whose state requires
+/// executing the pool's transactions.
 fn is_short(_: &Api, params: &Params<'_>) -> bool {
     // No address or slot has a `p`, or an escape that may stand for one.
     !params.as_str().is_some_and(|json| json.contains(['p', 'P', '\\']))
@@ -67,7 +68,7 @@ fn get_transaction_count(
 }
 
 impl Api {
-    /// Returns the nonce after those that the replicated pool will use.
+    /// Returns an account's next nonce after its executable transactions in the pool.
     pub(crate) fn pending_nonce(&self, address: Address) -> RpcResult<u64> {
         let base_fee = self.next_base_fee().unwrap_or(0).into();
         let read = || in_trial(self.store.view(self.store.head_number())?).account(address);
@@ -100,8 +101,8 @@ fn get_code(api: &Api, (address, block): (Address, Option<BlockId>)) -> RpcResul
     }
 }
 
-/// The account as the state trie holds it; `None` where there is none, unless the rules ask for an
-/// empty one.
+/// Returns an account as the state trie holds it. An absent account yields `None`, or an empty
+/// account if the RPC rules require that.
 fn get_account(
     api: &Api,
     (address, block): (Address, Option<BlockId>),
@@ -152,7 +153,7 @@ fn get_storage_values(
     Ok(values)
 }
 
-/// A storage slot as geth reads it: hex of up to 32 bytes, with or without `0x`.
+/// Parses a storage slot as geth does: hex of up to 32 bytes, with or without `0x`.
 pub(crate) fn parse_slot(text: &str) -> RpcResult<U256> {
     let digits = text.strip_prefix("0x").or_else(|| text.strip_prefix("0X")).unwrap_or(text);
     if digits.len() > 64 {

@@ -1,5 +1,5 @@
-//! Sending transactions. A response with a hash means: the transaction is in a committed log entry,
-//! and this member has it.
+//! Methods that submit transactions. A hash is returned only once the transaction is in a committed
+//! log entry that this member has.
 
 use crate::{
     context::{api::Api, convert, head_event::HeadEvent, workers::ReadClass},
@@ -47,9 +47,9 @@ impl Api {
         self.wait_for_inclusion(self.admit_all(raw).await).await
     }
 
-    /// On a development chain whose blocks are made at once, waits until this node has the blocks
-    /// of admitted transactions: the client's next read sees them. One that has to wait for another
-    /// is not waited for.
+    /// On a development chain with instant blocks, waits until this node has the blocks of the
+    /// admitted transactions, so that the client's next read sees them. It does not wait for
+    /// transactions that are not executable yet.
     pub(crate) async fn wait_for_inclusion(
         self: &Arc<Self>,
         verdicts: Vec<Verdict>,
@@ -69,7 +69,8 @@ impl Api {
         loop {
             progress.mark_unchanged();
             {
-                let (fees, pool) = (self.next_fees(), self.pool.read());
+                let fees = self.next_fees();
+                let pool = self.pool.read();
                 admitted.retain(|hash| pooled_status(&pool, hash, fees) == Some(TxStatus::Pending));
                 if let Some(held) = self.fork().map(|base| base.held()) {
                     admitted.retain(|hash| {
@@ -86,15 +87,16 @@ impl Api {
         }
     }
 
-    /// Returns where a transaction is, or why it will get no receipt.
+    /// Returns whether a transaction is pooled or included, or why it will get no receipt.
     pub(crate) fn tx_status(&self, hash: &B256) -> RpcResult<TxStatus> {
         // The pool is read first: a transaction leaves it only once its block is visible.
         let (pooled, departure) = {
-            let (fees, pool) = (self.next_fees(), self.pool.read());
+            let fees = self.next_fees();
+            let pool = self.pool.read();
             (pooled_status(&pool, hash, fees), pool.departure(hash))
         };
         Ok(match self.store.transaction(hash)? {
-            Some(place) => TxStatus::Included { block_number: U64::from(place.block) },
+            Some(location) => TxStatus::Included { block_number: U64::from(location.block) },
             None => pooled.or_else(|| departure.map(Into::into)).unwrap_or(TxStatus::Unknown),
         })
     }
@@ -108,12 +110,12 @@ impl Api {
     /// committed entry.
     pub(crate) async fn admit_all(self: &Arc<Self>, raw: Vec<Bytes>) -> Vec<Verdict> {
         let count = raw.len();
-        let all = |error: fn() -> SubmitError| (0..count).map(|_| Err(error())).collect();
+        let refuse_all = |error: fn() -> SubmitError| (0..count).map(|_| Err(error())).collect();
         if raw.is_empty() {
             return Vec::new();
         }
         if crate::context::guests::is_guest() && raw.iter().any(is_impersonated) {
-            return all(|| SubmitError::NeedsKey);
+            return refuse_all(|| SubmitError::NeedsKey);
         }
         if let Some(base) = self.fork()
             && let Err(error) = Box::pin(self.prefetch(&base, &raw)).await
@@ -121,8 +123,8 @@ impl Api {
             return raw.iter().map(|_| Err(SubmitError::Upstream(error.to_string()))).collect();
         }
         let (reply, verdicts) = oneshot::channel();
-        let Ok(_room) = self.submission_room.try_acquire_many(count as u32) else {
-            return all(|| SubmitError::Busy);
+        let Ok(_permits) = self.submission_room.try_acquire_many(count as u32) else {
+            return refuse_all(|| SubmitError::Busy);
         };
         if let Some(follower) = self.backend.follower()
             && let Some(verdicts) = follower.send(&raw).await
@@ -131,10 +133,10 @@ impl Api {
         }
         match self.submissions.try_send(Submission { raw, deadline: Deadline::current(), reply }) {
             Ok(()) => {}
-            Err(TrySendError::Full(_)) => return all(|| SubmitError::Busy),
-            Err(TrySendError::Closed(_)) => return all(|| SubmitError::ShuttingDown),
+            Err(TrySendError::Full(_)) => return refuse_all(|| SubmitError::Busy),
+            Err(TrySendError::Closed(_)) => return refuse_all(|| SubmitError::ShuttingDown),
         }
-        verdicts.await.unwrap_or_else(|_| all(|| SubmitError::ShuttingDown))
+        verdicts.await.unwrap_or_else(|_| refuse_all(|| SubmitError::ShuttingDown))
     }
 }
 
@@ -151,7 +153,7 @@ async fn send_sync(
     api: Arc<Api>,
     (raw, timeout): (Bytes, Option<Quantity>),
 ) -> RpcResult<TransactionReceipt> {
-    let wait_ms = sync_timeout_ms(timeout);
+    let timeout_ms = sync_timeout_ms(timeout);
     let raw_hash = hash_of(&raw);
     let mut heads = api.heads.subscribe();
     let hash = match api.submit(raw).await {
@@ -169,23 +171,23 @@ async fn send_sync(
         }
     }
     drop(heads);
-    receipt_within(&api, hash, wait_ms).await
+    receipt_within(&api, hash, timeout_ms).await
 }
 
 /// Returns how long a method that responds with a receipt waits for it.
-pub(crate) fn sync_timeout_ms(asked: Option<Quantity>) -> u64 {
-    let asked_ms = asked.map(u64::from).filter(|ms| *ms > 0);
-    asked_ms.unwrap_or(RPC_SYNC_TIMEOUT_DEFAULT_MS).min(RPC_SYNC_TIMEOUT_MAX_MS)
+pub(crate) fn sync_timeout_ms(requested: Option<Quantity>) -> u64 {
+    let requested_ms = requested.map(u64::from).filter(|ms| *ms > 0);
+    requested_ms.unwrap_or(RPC_SYNC_TIMEOUT_DEFAULT_MS).min(RPC_SYNC_TIMEOUT_MAX_MS)
 }
 
-/// The receipt of an admitted transaction, or EIP-7966's error if it is in no block after
-/// `wait_ms`.
+/// Waits for the receipt of an admitted transaction. Returns EIP-7966's error if no block includes
+/// it within `timeout_ms`.
 pub(crate) async fn receipt_within(
     api: &Arc<Api>,
     hash: B256,
-    wait_ms: u64,
+    timeout_ms: u64,
 ) -> RpcResult<TransactionReceipt> {
-    // Before the first read, so that the block cannot be missed.
+    // Subscribe before the first read, so that the block cannot be missed.
     let heads = api.head_relay.subscribe(|_| true);
     if let Some(receipt) = read_receipt(api, hash).await? {
         return Ok(receipt);
@@ -196,13 +198,16 @@ pub(crate) async fn receipt_within(
         let text = "the transaction was added to the pool but waits for an earlier nonce";
         return Err(RpcError::new(SYNC_NOT_READY, text).with_data(&hash));
     }
-    match tokio::time::timeout(Duration::from_millis(wait_ms), wait_for_receipt(api, heads, hash))
-        .await
+    match tokio::time::timeout(
+        Duration::from_millis(timeout_ms),
+        wait_for_receipt(api, heads, hash),
+    )
+    .await
     {
         Ok(result) => result,
         Err(_) => {
             let text = format!(
-                "the transaction was added to the pool but was not included within {wait_ms} ms"
+                "the transaction was added to the pool but was not included within {timeout_ms} ms"
             );
             Err(RpcError::new(SYNC_TIMEOUT, text).with_data(&hash))
         }
@@ -245,7 +250,8 @@ async fn read_receipt(api: &Arc<Api>, hash: B256) -> RpcResult<Option<Transactio
 }
 
 /// Returns the status of a transaction that is in the pool, given the next block's fees.
-fn pooled_status(pool: &Pool, hash: &B256, (base_fee, blob_fee): (u128, u128)) -> Option<TxStatus> {
+fn pooled_status(pool: &Pool, hash: &B256, fees: (u128, u128)) -> Option<TxStatus> {
+    let (base_fee, blob_fee) = fees;
     let (_, tx) = pool.by_hash(hash)?;
     let reason = if pool.is_behind_gap(tx, base_fee) {
         QueueReason::NonceGap

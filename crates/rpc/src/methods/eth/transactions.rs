@@ -61,7 +61,7 @@ fn is_short(api: &Api, params: &Params<'_>) -> bool {
 }
 
 impl Api {
-    /// The receipt; `None` for a transaction that no block includes.
+    /// Returns a transaction's receipt, or `None` if no block includes it.
     pub(crate) fn receipt(&self, hash: &B256) -> RpcResult<Option<TransactionReceipt>> {
         Ok(self
             .locate(hash)?
@@ -91,11 +91,13 @@ fn at(api: &Api, block: BlockId, index: Quantity) -> RpcResult<Option<RpcTransac
     Ok(api.locate_at(number, index)?.map(to_json))
 }
 
-fn to_json((header, included): Located) -> RpcTransaction {
+fn to_json(located: Located) -> RpcTransaction {
+    let (header, included) = located;
     convert::transaction_in(&header, included.index, &included.transaction)
 }
 
-fn to_raw((_, included): Located) -> Bytes {
+fn to_raw(located: Located) -> Bytes {
+    let (_, included) = located;
     included.transaction.encoded_2718().into()
 }
 

@@ -9,10 +9,12 @@ use tokio::sync::broadcast::{self, error::TryRecvError};
 /// Memory overhead of a decoded transaction in addition to its encoded bytes.
 const DECODED_BYTES: usize = 512;
 
-/// The queue. A position counts the transactions that have entered it.
+/// The queue of transactions that all pending transaction filters share. A position counts the
+/// transactions that have entered it.
 #[derive(Debug, Default)]
 pub(super) struct Arrivals {
-    /// `None` while there is no such filter: the chain then publishes nothing for them.
+    /// Receives new pending transactions; `None` while no filter needs them, so that the node need
+    /// not publish any.
     receiver: Option<broadcast::Receiver<Arc<[Transaction]>>>,
     queue: VecDeque<Transaction>,
     /// The position of the oldest transaction in the queue.
@@ -98,14 +100,14 @@ mod tests {
         let mut arrivals = Arrivals::default();
         let mut position = arrivals.subscribe(&pending);
         pending.send(vec![tx.clone(); fitting + 7].into()).unwrap();
-        let kept = || Arc::strong_count(&tx) - 1;
+        let retained_count = || Arc::strong_count(&tx) - 1;
 
         arrivals.trim(Some(position));
-        assert_eq!(kept(), fitting);
+        assert_eq!(retained_count(), fitting);
         assert_eq!((arrivals.unread(&mut position).len(), position), (fitting, 7));
         arrivals.trim(Some(position + 2));
-        assert_eq!(kept(), fitting - 2);
+        assert_eq!(retained_count(), fitting - 2);
         arrivals.trim(None);
-        assert_eq!((kept(), pending.receiver_count()), (0, 0));
+        assert_eq!((retained_count(), pending.receiver_count()), (0, 0));
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! One member owns a filter, and the others relay calls to it. The owner publishes a [`Record`]
 //! with the position before its last poll, whose response may never reach the client. A member that
-//! cannot reach the owner continues the filter from that record. `deliveries.rs` avoids that
+//! cannot reach the owner continues the filter from that record. `delivery_tracking.rs` avoids that
 //! repetition for polls through the cluster address.
 
 use super::{
@@ -29,41 +29,42 @@ use serde_json::{json, value::RawValue};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout};
 
-/// A member that does not respond to a short message within this time is treated as failed. A
-/// mistake repeats one poll's events.
+/// The timeout for a short message, after which a member is treated as failed. A false positive
+/// repeats one poll's events.
 const PEER_TIMEOUT: Duration = Duration::from_millis(600);
 /// How long a call waits for the other members to store a record.
 const PUBLISH_TIMEOUT: Duration = Duration::from_millis(250);
-/// Pause between two pings of an owner that is executing a call.
+/// The interval between pings of an owner that is executing a call.
 const PING_INTERVAL: Duration = Duration::from_millis(50);
 /// Minimum time between two publications of a filter without events.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
-/// Time between two sweeps in a cluster, which also detect stalls.
+/// The interval between removals of idle filters in a cluster. The same ticks also detect stalls.
 const CLUSTER_TICK: Duration = Duration::from_millis(250);
-/// Time between two sweeps on a single node.
+/// The interval between removals of idle filters on a standalone node.
 const SINGLE_TICK: Duration = Duration::from_secs(1);
-/// A balancer may give up on a process that has not run for this long.
+/// The shortest pause of this process that counts as a stall. A load balancer may have given up on
+/// it by then.
 const STALL_MIN: Duration = Duration::from_millis(1250);
 /// Time after a stall in which the requests that queued up during it arrive.
 const STALL_BACKLOG: Duration = Duration::from_millis(500);
-/// Changes of owner that one call follows.
+/// The maximum number of owner changes that one call follows.
 const ATTEMPT_COUNT_MAX: usize = 4;
 
-/// A message between members. Members of 0.3.0 and earlier refuse it.
+/// A message about filters between members. Members of 0.3.0 and earlier refuse it.
 #[derive(Serialize, Deserialize)]
 enum Message {
-    /// Returns the [`Process`].
+    /// Requests the receiver's [`Process`].
     Ping,
     /// Stores a record. Returns the receiver's record if that is newer.
     Store(Record),
-    /// Returns a filter's record, if there is one.
+    /// Requests a filter's record, if there is one.
     Find(U128),
-    /// Returns a page of records.
+    /// Requests a page of filter records.
     List {
         from: U128,
     },
     Remove(U128),
-    /// Returns a [`CallOutcome`].
+    /// Relays a client's call to the filter's owner, which returns a [`CallOutcome`].
     Call(Call),
 }
 
@@ -102,8 +103,7 @@ impl ClusterFilters {
         Self { api, run: B64::random(), local: Arc::default(), records: Mutex::default(), stalls }
     }
 
-    /// Removes idle filters, and fetches each other member's records once, for as long as it is
-    /// polled.
+    /// Removes idle filters, and fetches each other member's records once. Never returns.
     pub(crate) async fn maintain(self: Arc<Self>) {
         let sweep = async {
             loop {
@@ -116,15 +116,15 @@ impl ClusterFilters {
         };
         let fetch = async {
             let mut fetched = BTreeSet::new();
-            let mut pause = PING_INTERVAL;
+            let mut backoff = PING_INTERVAL;
             loop {
                 for peer in self.peers() {
                     if !fetched.contains(&peer) && self.fetch_records(peer).await.is_some() {
                         fetched.insert(peer);
                     }
                 }
-                sleep(pause).await;
-                pause = (pause * 5 / 4).min(REFRESH_INTERVAL);
+                sleep(backoff).await;
+                backoff = (backoff * 5 / 4).min(REFRESH_INTERVAL);
             }
         };
         let ((), ()) = join(sweep, fetch).await;
@@ -186,11 +186,11 @@ impl ClusterFilters {
         id: U128,
         method: FilterMethod,
     ) -> RpcResult<Box<RawValue>> {
-        let own = self.process();
+        let local_process = self.process();
         let is_retry = is_retry();
         // The forwarder cannot track a response that a proxy in front of it has lost.
         let request = request_id().filter(|request| request.attempt > 0 || !is_retry);
-        let call = Call { id, method, gateway: own, is_retry, request };
+        let call = Call { id, method, gateway: local_process, is_retry, request };
         for _ in 0..ATTEMPT_COUNT_MAX {
             if self.may_be_abandoned(method) {
                 return raw_json(&[(); 0]);
@@ -204,8 +204,8 @@ impl ClusterFilters {
             let Some(Record { owner, epoch, .. }) = self.record(id) else {
                 return self.call_creator(call).await;
             };
-            let responder = if owner.member == own.member {
-                Some(own)
+            let responder = if owner.member == local_process.member {
+                Some(local_process)
             } else {
                 match self.relay(owner.member, call).await {
                     Some(CallOutcome::Served(result)) => return result,
@@ -213,8 +213,8 @@ impl ClusterFilters {
                     None => None,
                 }
             };
-            let failed = responder.is_none().then_some(owner.member);
-            self.broadcast(&Message::Find(id), failed, PEER_TIMEOUT).await;
+            let failed_member = responder.is_none().then_some(owner.member);
+            self.broadcast(&Message::Find(id), failed_member, PEER_TIMEOUT).await;
             let Some(record) = self.record(id).filter(|it| (it.owner, it.epoch) == (owner, epoch))
             else {
                 continue;
@@ -247,7 +247,9 @@ impl ClusterFilters {
             return Some(raw_json(&true));
         }
         let is_poll = method == FilterMethod::Changes;
-        let repeats = match last_gateway.filter(|last| ![gateway, self.process()].contains(last)) {
+        let may_be_lost = match last_gateway
+            .filter(|last| ![gateway, self.process()].contains(last))
+        {
             Some(last) if is_poll && !call.is_retry => self.ping(last.member).await != Some(last),
             _ => call.is_retry,
         };
@@ -255,7 +257,7 @@ impl ClusterFilters {
         let local = self.local.clone();
         let read = self.api.workers.read_as(ReadClass::General, move |cancel| {
             if is_poll {
-                local.changes(&api, id, gateway, request, repeats, cancel)
+                local.changes(&api, id, gateway, request, may_be_lost, cancel)
             } else {
                 local.logs(&api, id, cancel)
             }
@@ -304,11 +306,11 @@ impl ClusterFilters {
             })
             .await?;
         let id = record.id;
-        let failed = record.owner.member;
+        let failed_member = record.owner.member;
         let owner = self.process();
         let record = Record { owner, epoch: record.epoch + 1, sequence: 0, age_ms: 0, ..record };
         if self.store(record.clone()) {
-            self.broadcast(&Message::Store(record), Some(failed), PUBLISH_TIMEOUT).await;
+            self.broadcast(&Message::Store(record), Some(failed_member), PUBLISH_TIMEOUT).await;
         } else if self.record(id).is_none_or(|newer| newer.owner != owner) {
             self.local.uninstall(id);
         }
@@ -357,12 +359,13 @@ impl ClusterFilters {
         self.broadcast(&Message::Store(record), None, PUBLISH_TIMEOUT).await;
     }
 
-    /// Sends a message to the other members, and stores the records that they return within `time`.
-    async fn broadcast(&self, message: &Message, except: Option<u64>, time: Duration) {
+    /// Sends a message to the other members, and stores the records that they return within
+    /// `time_limit`.
+    async fn broadcast(&self, message: &Message, except: Option<u64>, time_limit: Duration) {
         let mut responses = Vec::new();
         for peer in self.peers() {
             if Some(peer) != except {
-                responses.push(timeout(time, self.ask::<Option<Record>>(peer, message)));
+                responses.push(timeout(time_limit, self.ask::<Option<Record>>(peer, message)));
             }
         }
         for response in join_all(responses).await {
@@ -403,10 +406,11 @@ impl ClusterFilters {
     fn store(&self, record: Record) -> bool {
         let id = record.id;
         let owner = record.owner;
-        let (own, mut records) = (self.process(), self.records.lock());
-        let was_own = records.get(id).is_some_and(|known| known.owner == own);
+        let local_process = self.process();
+        let mut records = self.records.lock();
+        let was_local_owner = records.get(id).is_some_and(|known| known.owner == local_process);
         let is_newest = records.insert(&self.api, record);
-        if is_newest && was_own && owner != own {
+        if is_newest && was_local_owner && owner != local_process {
             self.local.uninstall(id);
         }
         is_newest

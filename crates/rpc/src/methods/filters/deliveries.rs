@@ -4,14 +4,14 @@
 //! higher attempt. Every other response has therefore been delivered, and a member that takes a
 //! filter over repeats only the events of the retried request.
 
-use super::records::Checkpoint;
+use super::checkpoint::Checkpoint;
 use crate::context::retry::stamp::RequestId;
 use alloy_rpc_types_eth::Log;
 use blockraft_api::HeadCursor;
 use serde::{Deserialize, Serialize};
 
-/// Responses with events that are remembered. A client rarely has more than one poll of a filter in
-/// flight.
+/// The maximum number of tracked responses with events. A client rarely has more than one poll of a
+/// filter in flight.
 const DELIVERY_COUNT_MAX: usize = 8;
 
 /// The last forwarded requests whose responses had events, oldest first. Empty if the last such
@@ -106,7 +106,7 @@ impl Deliveries {
         self.0.last().filter(|last| last.request == request).map(|last| last.first_block)
     }
 
-    /// Notes that the blocks from `number` on were replaced.
+    /// Records that the blocks from `number` on were replaced.
     pub(super) fn unwind(&mut self, number: u64) {
         for delivery in &mut self.0 {
             delivery.first_block = delivery.first_block.min(number);

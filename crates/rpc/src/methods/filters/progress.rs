@@ -1,9 +1,9 @@
 //! The position of a log or block filter in a chain that may be unwound.
 
 use super::{
+    checkpoint::{Checkpoint, parent_hash},
     deliveries::{Deliveries, DeliveryRecord, PollStart},
     not_found,
-    records::{Checkpoint, parent_hash},
 };
 use crate::{
     context::{api::Api, retry::stamp::RequestId, workers::CancelToken},
@@ -34,7 +34,7 @@ pub(super) struct Progress {
     unwind_count: usize,
     /// The last change of the head before the last poll.
     cursor: Option<HeadCursor>,
-    /// The last blocks that were reported, on a chain that may go back.
+    /// The last blocks that were reported, on a chain that can be unwound.
     reported: VecDeque<ReportedBlock>,
     /// Logs of blocks that were unwound, newest first. They stay until a poll succeeds.
     removed: Vec<Log>,
@@ -45,7 +45,7 @@ struct ReportedBlock {
     number: u64,
     hash: B256,
     logs: Vec<Log>,
-    /// The memory of `logs`.
+    /// The memory size of `logs`, in bytes.
     bytes: usize,
 }
 
@@ -70,7 +70,7 @@ impl Progress {
         api: &Api,
         checkpoint: Checkpoint,
         unwind_count: usize,
-        wanted: Option<&LogFilter>,
+        log_filter: Option<&LogFilter>,
         cancel: &CancelToken,
     ) -> RpcResult<Self> {
         let current_count = api.store.unwind_count();
@@ -79,12 +79,12 @@ impl Progress {
         let mut progress = Self::new(api, next)?;
         // The logs that the former owner reported are read again, so that a later unwind can report
         // them as removed.
-        if let Some(wanted) = wanted
+        if let Some(log_filter) = log_filter
             && let Some(oldest) = progress.reported.front().map(|block| block.number)
         {
             progress.move_back(oldest.max(checkpoint.first_block).min(next));
             while progress.next_block < next {
-                progress.read_logs(api, wanted, next - 1, cancel)?;
+                progress.read_logs(api, log_filter, next - 1, cancel)?;
             }
         }
         Ok(Self {
@@ -100,7 +100,7 @@ impl Progress {
         api: &Api,
         record: DeliveryRecord,
         unwind_count: usize,
-        wanted: Option<&LogFilter>,
+        log_filter: Option<&LogFilter>,
         cancel: &CancelToken,
     ) -> RpcResult<Option<Self>> {
         let DeliveryRecord { mut end, cursor, mut deliveries } = record;
@@ -116,7 +116,7 @@ impl Progress {
         } else if parent_hash(api, end.next_block) != end.parent {
             return Ok(None);
         }
-        let progress = Self::resume(api, end, current_count, wanted, cancel)?;
+        let progress = Self::resume(api, end, current_count, log_filter, cancel)?;
         deliveries.unwind(progress.next_block);
         Ok(Some(Self { deliveries, cursor, ..progress }))
     }
@@ -185,20 +185,20 @@ impl Progress {
     pub(super) fn logs(
         &mut self,
         api: &Api,
-        wanted: &LogFilter,
+        log_filter: &LogFilter,
         cancel: &CancelToken,
     ) -> RpcResult<Vec<Log>> {
         self.rewind(api)?;
         let first = self.next_block;
         let head = api.store.head_number();
         self.check_history(api, head)?;
-        let new = self.read_logs(api, wanted, head, cancel)?;
+        let new = self.read_logs(api, log_filter, head, cancel)?;
         self.unconfirmed_block = if new.is_empty() { self.next_block } else { first };
         self.unconfirmed_removed = self.removed.clone();
         Ok(take(&mut self.removed).into_iter().chain(new).collect())
     }
 
-    /// Hashes of new blocks, also of those that replaced others.
+    /// Returns the hashes of new blocks, including those that replaced reported ones.
     pub(super) fn blocks(&mut self, api: &Api) -> RpcResult<Vec<B256>> {
         self.rewind(api)?;
         let head = api.store.head_number();
@@ -215,11 +215,11 @@ impl Progress {
     fn read_logs(
         &mut self,
         api: &Api,
-        wanted: &LogFilter,
+        log_filter: &LogFilter,
         end: u64,
         cancel: &CancelToken,
     ) -> RpcResult<Vec<Log>> {
-        let blocks = wanted.blocks();
+        let blocks = log_filter.blocks();
         let from = blocks.get_from_block().and_then(|tag| tag.as_number());
         let to = blocks.get_to_block().and_then(|tag| tag.as_number());
         let first = from.unwrap_or(0).max(self.next_block);
@@ -228,7 +228,7 @@ impl Progress {
             self.next_block = self.next_block.max(end + 1);
             return Ok(Vec::new());
         }
-        let (new, last) = api.logs_that_fit(wanted, first..=last, cancel)?;
+        let (new, last) = api.logs_that_fit(log_filter, first..=last, cancel)?;
         self.report(api, first..=last, &new)?;
         Ok(new)
     }
@@ -248,7 +248,7 @@ impl Progress {
             store.read_stable(|| (store.unwind_count(), store.unwound_since(self.unwind_count)));
         let first_replaced = unwound_to.map_or(u64::MAX, |to| to + 1);
         while let Some(last) = self.reported.back() {
-            // A snapshot replaces blocks without an unwind.
+            // A state transfer replaces blocks without an unwind.
             let is_same = store.header(last.number)?.is_some_and(|now| now.hash() == last.hash);
             if is_same && last.number < first_replaced {
                 break;
@@ -265,7 +265,7 @@ impl Progress {
         Ok(())
     }
 
-    /// Fails where blocks that were not reported can no longer be read.
+    /// Fails if blocks that were not reported can no longer be read.
     fn check_history(&self, api: &Api, head: u64) -> RpcResult<()> {
         if self.next_block <= head && api.store.header(self.next_block)?.is_none() {
             Err(not_found())
@@ -274,7 +274,7 @@ impl Progress {
         }
     }
 
-    /// Notes that blocks were reported with these logs.
+    /// Records that blocks were reported with these logs.
     fn report(&mut self, api: &Api, blocks: RangeInclusive<u64>, logs: &[Log]) -> RpcResult<()> {
         let (first, last) = blocks.into_inner();
         if first > last {
@@ -287,22 +287,23 @@ impl Progress {
         let mut logs = logs.iter().cloned().peekable();
         for number in first.max(last.saturating_sub(ENGINE_REORG_BLOCK_COUNT_MAX))..=last {
             let Some(header) = api.store.header(number)? else { continue };
-            let mut of_block = Vec::new();
+            let mut block_logs = Vec::new();
             while let Some(log) = logs.next_if(|log| log.block_number <= Some(number)) {
-                of_block.extend(Some(log).filter(|log| log.block_number == Some(number)));
+                block_logs.extend(Some(log).filter(|log| log.block_number == Some(number)));
             }
-            let bytes = of_block.iter().map(|log| size_of::<Log>() + log_memory_bytes(&log.inner));
+            let bytes =
+                block_logs.iter().map(|log| size_of::<Log>() + log_memory_bytes(&log.inner));
             let hash = header.hash();
             let bytes = bytes.sum();
-            self.reported.push_back(ReportedBlock { number, hash, logs: of_block, bytes });
+            self.reported.push_back(ReportedBlock { number, hash, logs: block_logs, bytes });
         }
         let mut bytes = 0;
         let fitting = self.reported.iter().rev().take_while(|block| {
             bytes += block.bytes;
             bytes <= RPC_FILTER_REPORTED_BYTES_MAX
         });
-        let kept = fitting.count().clamp(1, ENGINE_REORG_BLOCK_COUNT_MAX as usize);
-        let surplus = self.reported.len().saturating_sub(kept);
+        let retained_count = fitting.count().clamp(1, ENGINE_REORG_BLOCK_COUNT_MAX as usize);
+        let surplus = self.reported.len().saturating_sub(retained_count);
         self.reported.drain(..surplus);
         Ok(())
     }

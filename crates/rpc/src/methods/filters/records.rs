@@ -1,40 +1,33 @@
 //! The records from which any member can continue a log or block filter. They are kept in memory,
 //! outside the Raft log.
 
-use super::deliveries::DeliveryRecord;
+use super::{
+    checkpoint::{Checkpoint, parent_hash},
+    deliveries::DeliveryRecord,
+};
 use crate::{context::api::Api, methods::eth::logs::LogFilter};
-use alloy_primitives::{B64, B256, U128};
+use alloy_primitives::{B64, U128};
 use blockraft_primitives::limits::{RPC_FILTER_COUNT_MAX, RPC_FILTER_IDLE_MS};
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
-/// Records in one response to a member that has started.
+/// The number of filter records in one response to a member that has just started.
 const PAGE_LEN: usize = 16;
 
-/// One run of a member. A restart loses the member's filters, and the responses that it was
-/// relaying.
+/// Identifies one run of a member's process. A restart loses the member's filters, and the
+/// responses that it was relaying.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Process {
     pub(super) member: u64,
     pub(super) run: B64,
 }
 
-/// A position in the chain below which the client has received all events.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(super) struct Checkpoint {
-    /// The lowest block that the filter has covered.
-    pub(super) first_block: u64,
-    pub(super) next_block: u64,
-    /// The hash of the block before `next_block`.
-    pub(super) parent: Option<B256>,
-}
-
 /// A filter as its owner publishes it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Record {
     pub(super) id: U128,
-    /// `None` for a block filter.
+    /// The criteria of a log filter; `None` for a block filter.
     pub(super) criteria: Option<Arc<LogFilter>>,
     pub(super) owner: Process,
     /// The number of changes of owner.
@@ -42,8 +35,8 @@ pub(super) struct Record {
     /// Orders the publications of one owner.
     pub(super) sequence: u64,
     pub(super) checkpoint: Checkpoint,
-    /// `None` unless the last events went through the cluster address. Members of earlier releases
-    /// drop it.
+    /// The tracked responses; `None` unless the last events went through the cluster address.
+    /// Members of earlier releases drop it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) delivered: Option<DeliveryRecord>,
     /// The age of the publication when this record was sent.
@@ -126,9 +119,4 @@ impl Records {
             stored.age(now) < Duration::from_millis(RPC_FILTER_IDLE_MS) + slack
         });
     }
-}
-
-/// Returns the hash of the block before `number`, if this member has it.
-pub(super) fn parent_hash(api: &Api, number: u64) -> Option<B256> {
-    Some(api.store.header(number.checked_sub(1)?).ok()??.hash())
 }

@@ -1,9 +1,8 @@
 //! Subscriptions on a [resumable](crate::context::session::resumption) WebSocket, which can
 //! continue on another member.
 //!
-//! A subscription to heads or logs has a cursor in the member's [`HeadHistory`]. It first replays
-//! the changes after that cursor, and then follows new ones. Other kinds of subscriptions start
-//! afresh.
+//! A subscription to heads or logs has a cursor in the member's [`HeadHistory`]. It first sends the
+//! changes after that cursor, and then follows new ones. Other kinds of subscriptions start afresh.
 
 use super::{Kind, LogSubscription, TOO_SLOW, follow, notify_head};
 use crate::{
@@ -30,10 +29,10 @@ const MISSED: &str =
 /// A subscription without matching logs advances its cursor at every block whose number is a
 /// multiple of this.
 const CHECKPOINT_BLOCK_INTERVAL: u64 = 64;
-/// Attempts to read a block. While it is being unwound, it is briefly neither in the store nor in
-/// the history.
+/// The number of attempts to read a block. While it is being unwound, it is briefly neither in the
+/// store nor in the history.
 const READ_ATTEMPT_COUNT: usize = 20;
-/// Pause between two such attempts.
+/// The delay between two attempts to read a block.
 const READ_PAUSE: Duration = Duration::from_millis(50);
 
 /// Serves `eth_subscribe`, and adds the subscription to the changes that the forwarder gets with
@@ -76,8 +75,8 @@ fn task(
     };
     async move {
         let mut subscription = HeadSubscription { api, subscriber, logs, cursor };
-        let Err(end) = subscription.run().await;
-        match end {
+        let Err(end_reason) = subscription.run().await;
+        match end_reason {
             EndReason::Gone => {}
             EndReason::TooSlow => subscription.subscriber.end(TOO_SLOW).await,
             EndReason::Missed => subscription.subscriber.end(MISSED).await,
@@ -90,7 +89,7 @@ fn task(
 struct HeadSubscription {
     api: Arc<Api>,
     subscriber: Subscriber,
-    /// `None` for a subscription to heads.
+    /// The log filter; `None` for a subscription to heads.
     logs: Option<Arc<LogSubscription>>,
     cursor: HeadCursor,
 }

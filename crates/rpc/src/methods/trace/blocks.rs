@@ -43,7 +43,7 @@ pub(super) fn register(module: &mut Module) {
     module.add_cancellable(Run::Call, names, pair, modified_accounts);
 }
 
-/// A block's RLP; its parent must be in the chain.
+/// Traces a block that is supplied as RLP. Its parent must be in the chain.
 fn trace_given_block(
     api: &Api,
     (raw, TracerOptions(options)): (Bytes, TracerOptions),
@@ -86,7 +86,7 @@ fn transaction_count(mut block: &[u8]) -> alloy_rlp::Result<usize> {
     Ok(count)
 }
 
-/// The state root after each transaction.
+/// Returns the state root after each transaction of a block.
 fn intermediate_roots(
     api: &Api,
     (hash, _): (B256, Ignored),
@@ -114,7 +114,7 @@ fn intermediate_roots(
     Ok(roots)
 }
 
-/// A block id, or a decimal number, which geth accepts here.
+/// A block id or a decimal block number. geth accepts both in `debug_getModifiedAccountsByNumber`.
 struct NumberOrId(BlockId);
 
 impl<'de> Deserialize<'de> for NumberOrId {
@@ -128,8 +128,8 @@ impl<'de> Deserialize<'de> for NumberOrId {
     }
 }
 
-/// Accounts that changed after the first block up to the second; those of the first block alone
-/// where there is no second.
+/// Returns the accounts modified after block `first`, up to and including block `last`. Without
+/// `last`, returns those modified in `first`.
 fn modified_accounts(
     api: &Api,
     (first, last): (NumberOrId, Option<NumberOrId>),

@@ -32,8 +32,8 @@ const IGNORED_OPCODES: [u8; 16] = {
     [POP, ADD, SUB, MUL, DIV, EQ, LT, GT, SLT, SGT, SHL, SHR, AND, OR, NOT, ISZERO]
 };
 
-/// Runs a transaction under the tracer. `first_log` is the number of logs that precede it in its
-/// block.
+/// Runs a transaction under `erc7562Tracer`. `first_log` is the number of logs that precede it in
+/// its block.
 pub(super) fn trace(
     simulation: &mut Simulation<'_>,
     tx: &TxEnv,
@@ -45,7 +45,7 @@ pub(super) fn trace(
     let config = config.unwrap_or_default();
     let bytes_left = budget.bytes;
     let tracer = Tracer { config, bytes_left, next_log: first_log, ..Tracer::default() };
-    let (HookInspector { mut tracer, .. }, ran) =
+    let (HookInspector { mut tracer, .. }, executed) =
         watch(simulation, tx, HookInspector::new(tracer), None)?;
     if let Some(error) = tracer.error {
         return Err(error);
@@ -54,14 +54,15 @@ pub(super) fn trace(
         .root
         .take()
         .ok_or_else(|| RpcError::server("incorrect number of top-level calls"))?;
-    (root.gas, root.gas_used) = (U64::from(tx.gas_limit), U64::from(ran.result.tx_gas_used()));
+    (root.gas, root.gas_used) = (U64::from(tx.gas_limit), U64::from(executed.result.tx_gas_used()));
     root.keccak = tracer.preimages;
     root.clear_reverted_logs(false);
     budget.bytes = tracer.bytes_left;
-    Ok((raw_json(&root)?, ran))
+    Ok((raw_json(&root)?, executed))
 }
 
-/// The `tracerConfig`. geth's `stackTopItemsSize` has no effect on the result.
+/// The `tracerConfig` of `erc7562Tracer`. geth's `stackTopItemsSize` has no effect on the result.
+/// Clients see this type's name in decoding errors.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Config {
@@ -94,7 +95,7 @@ struct CallFrame {
     ext_code_access_info: Vec<Address>,
     used_opcodes: BTreeMap<U8, u64>,
     contract_size: BTreeMap<Address, ContractSize>,
-    /// As in geth, this is never set in the top frame.
+    /// Whether the frame ran out of gas. As in geth, this is never set in the top frame.
     out_of_gas: bool,
     /// The Keccak preimages of the whole transaction. Only the top frame has them.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
@@ -109,7 +110,7 @@ struct CallFrame {
 #[derive(Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct AccessedSlots {
-    /// The value at the first read, unless the frame has written the slot before.
+    /// Each slot's value at its first read, unless the frame has written the slot before.
     reads: BTreeMap<B256, [B256; 1]>,
     writes: BTreeMap<B256, u64>,
     transient_reads: BTreeMap<B256, u64>,

@@ -1,4 +1,5 @@
-//! The call frames of `callTracer` and `flatCallTracer`, where geth's differ from the library's.
+//! Adjusts the call frames of `callTracer` and `flatCallTracer` where revm-inspectors differs from
+//! geth.
 
 use alloy_rpc_types_trace::{geth::CallConfig, parity::LocalizedTransactionTrace};
 use revm::{
@@ -14,7 +15,8 @@ pub(super) fn keep_receipt_logs(nodes: &mut [CallTraceNode], config: &CallConfig
     let mut is_reverted: Vec<bool> = Vec::with_capacity(nodes.len());
     let mut logs = Vec::new();
     for node in nodes {
-        let has_failed = node.trace.is_error() || node.parent.is_some_and(|at| is_reverted[at]);
+        let has_failed =
+            node.trace.is_error() || node.parent.is_some_and(|parent| is_reverted[parent]);
         is_reverted.push(has_failed);
         if has_failed {
             node.logs.clear();

@@ -1,10 +1,10 @@
-//! `debug_trace…`: one of geth's tracers watches.
+//! The `debug_trace…` methods, which execute transactions and calls under geth's tracers.
 
 use super::{
     TraceBudget, env_of, erc7562, frames,
     options::{TracedCallOptions, TracerOptions},
     prestate,
-    script::{ScriptError, Scripts},
+    script::{ScriptError, Scripts, TracerScript},
     state_before_block, state_before_transaction, state_inside_block,
     struct_logs::StructLogs,
     timeout::Timeouts,
@@ -59,7 +59,7 @@ pub(super) fn register(module: &mut Module) {
     module.add_cancellable(Run::Trace, "debug_traceCallMany", BUNDLES, trace_call_many);
 }
 
-/// A trace as its client gets it.
+/// A trace, encoded as the JSON that the client receives.
 type Trace = Box<RawValue>;
 
 /// The trace of one of a block's transactions.
@@ -120,7 +120,7 @@ fn trace_block(
     trace_transactions(api, &block, options, cancel)
 }
 
-/// A trace for each transaction of a block, which need not be in the chain: its parent is.
+/// Traces each transaction of a block. Only the block's parent needs to be in the chain.
 pub(super) fn trace_transactions(
     api: &Api,
     block: &Arc<SealedBlock>,
@@ -133,10 +133,10 @@ pub(super) fn trace_transactions(
     let mut log_count = 0;
     for (index, tx) in block.transactions.iter().enumerate() {
         let position = TxPosition::new(block.hash(), index, tx, log_count);
-        let (result, ran) =
+        let (result, executed) =
             trace(&mut simulation, env_of(tx), position, options.clone(), &mut session)?;
-        log_count += ran.result.logs().len();
-        simulation.state.commit(ran.state);
+        log_count += executed.result.logs().len();
+        simulation.state.commit(executed.state);
         let error = result.as_ref().err().map(ToString::to_string);
         traces.push(NamedTrace { result: result.ok(), error, tx_hash: *tx.tx_hash() });
     }
@@ -174,17 +174,19 @@ fn trace_call_many(
     let mut session = Session::start(api, &options, cancel)?;
     Bundles::prepare(api, bundles, context, overrides, cancel)?.run(|simulation, tx| {
         let options = options.clone();
-        let (trace, ran) = trace(simulation, tx, TxPosition::default(), options, &mut session)?;
-        simulation.state.commit(ran.state);
+        let (trace, executed) =
+            trace(simulation, tx, TxPosition::default(), options, &mut session)?;
+        simulation.state.commit(executed.state);
         trace.map_err(RpcError::server)
     })
 }
 
-/// The position of a transaction.
+/// The position of a traced transaction in its block. The default stands for a call, which is in no
+/// block.
 #[derive(Clone, Copy, Debug, Default)]
 struct TxPosition {
     context: TransactionContext,
-    /// Logs of the block before it.
+    /// Number of logs that precede the transaction in its block.
     first_log: u64,
 }
 
@@ -209,7 +211,7 @@ fn trace(
     session: &mut Session,
 ) -> RpcResult<(Result<Trace, ScriptError>, ResultAndState)> {
     let Session { budget, scripts, timeouts } = &mut *session;
-    let (trace, ran) = match &options.tracer {
+    let (trace, executed) = match &options.tracer {
         Some(GethDebugTracerType::BuiltInTracer(BuiltIn::MuxTracer)) => {
             trace_with_each(simulation, tx, position, options, session)?
         }
@@ -219,16 +221,16 @@ fn trace(
             if !code.contains('{') {
                 return Err(RpcError::invalid_params(format!("unknown tracer: {code}")));
             }
-            let (_, ran) =
+            let (_, executed) =
                 timeouts.limit_transaction(|| watch(simulation, &tx, NoOpInspector, None))?;
-            let script = (&**code, &options.tracer_config.0);
+            let script = TracerScript { code, config: &options.tracer_config.0 };
             let result = scripts.trace(simulation, &tx, position.context, script, timeouts)?;
-            return Ok((result, ran));
+            return Ok((result, executed));
         }
         _ => timeouts
             .limit_transaction(|| trace_natively(simulation, tx, position, options, budget))?,
     };
-    Ok((Ok(trace), ran))
+    Ok((Ok(trace), executed))
 }
 
 /// Runs a transaction with a single tracer that is not a script.
@@ -237,28 +239,28 @@ fn trace_natively(
     tx: TxEnv,
     position: TxPosition,
     options: GethDebugTracingOptions,
-    room: &mut TraceBudget,
+    budget: &mut TraceBudget,
 ) -> RpcResult<(Trace, ResultAndState)> {
     match &options.tracer {
         Some(GethDebugTracerType::BuiltInTracer(BuiltIn::Erc7562Tracer)) => {
-            erc7562::trace(simulation, &tx, position.first_log, options.tracer_config, room)
+            erc7562::trace(simulation, &tx, position.first_log, options.tracer_config, budget)
         }
         Some(tracer) if !tracer.as_str().is_empty() => {
-            let (trace, ran) = trace_built_in(simulation, &tx, position, options, room)?;
-            Ok((raw_json(&trace)?, ran))
+            let (trace, executed) = trace_built_in(simulation, &tx, position, options, budget)?;
+            Ok((raw_json(&trace)?, executed))
         }
         _ => {
-            let tracer = StructLogs::new(options.config, room.text);
-            let (tracer, ran) = watch(simulation, &tx, tracer, None)?;
+            let tracer = StructLogs::new(options.config, budget.text);
+            let (tracer, executed) = watch(simulation, &tx, tracer, None)?;
             if tracer.is_overfull() {
                 let text = "the trace is longer than an answer: ask for fewer steps with `limit`, or choose a tracer that does not keep them all";
                 return Err(RpcError::server(text));
             }
             let (trace, length) = tracer
-                .finish(&ran.result, simulation.env.cfg_env.spec)
+                .finish(&executed.result, simulation.env.cfg_env.spec)
                 .map_err(RpcError::internal)?;
-            room.text -= length;
-            Ok((trace, ran))
+            budget.text -= length;
+            Ok((trace, executed))
         }
     }
 }
@@ -280,15 +282,15 @@ fn trace_with_each(
         let tracer = Some(tracer);
         let tracer_config = config.unwrap_or_default();
         let options = GethDebugTracingOptions { tracer, tracer_config, ..Default::default() };
-        let (trace, ran) = trace(simulation, tx.clone(), position, options, session)?;
+        let (trace, executed) = trace(simulation, tx.clone(), position, options, session)?;
         traces.insert(name, trace.map_err(RpcError::server)?);
-        last_run = Some(ran);
+        last_run = Some(executed);
     }
-    let ran = match last_run {
-        Some(ran) => ran,
+    let executed = match last_run {
+        Some(executed) => executed,
         None => watch(simulation, &tx, NoOpInspector, None)?.1,
     };
-    Ok((raw_json(&traces)?, ran))
+    Ok((raw_json(&traces)?, executed))
 }
 
 /// Runs a transaction under one of revm-inspectors' tracers.
@@ -297,18 +299,18 @@ fn trace_built_in(
     tx: &TxEnv,
     position: TxPosition,
     options: GethDebugTracingOptions,
-    room: &mut TraceBudget,
+    budget: &mut TraceBudget,
 ) -> RpcResult<(GethTrace, ResultAndState)> {
     let config = options.tracer_config.clone();
     let mut tracer = DebugInspector::new(options).map_err(RpcError::invalid_params)?;
     if let Some(recorder) = recorder(&mut tracer) {
-        *recorder = std::mem::take(recorder).with_limits(room.limits());
-        // The library would hide other calls than geth does.
+        *recorder = std::mem::take(recorder).with_limits(budget.limits());
+        // revm-inspectors would not hide the same calls as geth.
         recorder.config_mut().exclude_precompile_calls = false;
     }
-    let (mut tracer, ran) = watch(simulation, tx, tracer, None)?;
+    let (mut tracer, executed) = watch(simulation, tx, tracer, None)?;
     if let Some(recorder) = recorder(&mut tracer) {
-        room.note(recorder);
+        budget.note(recorder);
     }
     if let DebugInspector::CallTracer(recorder, config) = &mut tracer {
         frames::keep_receipt_logs(recorder.traces_mut().nodes_mut(), config, position.first_log);
@@ -316,7 +318,7 @@ fn trace_built_in(
     let mut flat = FlatCallConfig::default();
     if let DebugInspector::FlatCallTracer(recorder) = &mut tracer {
         flat = config.clone().into_flat_call_config().map_err(RpcError::invalid_params)?;
-        recorder.set_transaction_gas_used(ran.result.tx_gas_used());
+        recorder.set_transaction_gas_used(executed.result.tx_gas_used());
         if flat.include_precompiles != Some(true) {
             let nodes = recorder.traces_mut().nodes_mut();
             frames::hide_precompiles(nodes, simulation.env.cfg_env.spec);
@@ -324,12 +326,12 @@ fn trace_built_in(
     }
     let Simulation { state, env, .. } = simulation;
     let trace = tracer
-        .get_result(Some(position.context), tx, &env.block_env, &ran, state)
+        .get_result(Some(position.context), tx, &env.block_env, &executed, state)
         .map_err(RpcError::server)?;
     let nodes = recorder(&mut tracer).map_or(&[][..], |recorder| recorder.traces().nodes());
     let trace = match trace {
         GethTrace::PreStateTracer(frame) => {
-            prestate::Options::new(&config)?.complete(frame, &ran.state, state)?
+            prestate::Options::new(&config)?.complete(frame, &executed.state, state)?
         }
         GethTrace::FlatCallTracer(mut calls) if flat.convert_parity_errors != Some(true) => {
             frames::use_geth_errors(&mut calls, nodes);
@@ -337,7 +339,7 @@ fn trace_built_in(
         }
         trace => trace,
     };
-    Ok((trace, ran))
+    Ok((trace, executed))
 }
 
 /// Returns the inspector that copies memory and input, if the tracer has one.

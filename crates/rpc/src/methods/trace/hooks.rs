@@ -40,7 +40,7 @@ pub(super) trait Hooks<DB: Database> {
     fn log(&mut self, _: Log) {}
 }
 
-/// A call, a creation or a self-destruct.
+/// A frame as geth reports it to tracers at its start: a call, a creation or a self-destruct.
 #[derive(Clone, Default)]
 pub(super) struct Frame {
     pub(super) kind: &'static str,

@@ -17,10 +17,10 @@ use revm::{
 };
 use std::borrow::Cow;
 
-/// The largest memory whose cost geth computes.
+/// The largest EVM memory size, in bytes, for which geth computes a gas cost.
 const MEMORY_BYTES_MAX: u64 = 0x1F_FFFF_FFE0;
 
-/// An instruction, with the values that it starts from.
+/// An EVM instruction, with the gas, operands and memory size before it executes.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Instruction {
     pub(super) op: u8,
@@ -31,7 +31,7 @@ pub(super) struct Instruction {
     memory_len: usize,
 }
 
-/// The failure of an instruction.
+/// The error and the gas cost of a failed instruction, as geth reports them.
 pub(super) struct Failure {
     pub(super) error: String,
     pub(super) cost: u64,
@@ -151,12 +151,12 @@ impl Instruction {
         }
     }
 
-    /// Returns the cost beyond the constant one, for an instruction that failed although it could
-    /// pay the constant one.
+    /// Returns the dynamic gas cost of an instruction that failed although it could pay its
+    /// constant cost.
     fn dynamic_cost(&self, spec: SpecId, prices: &GasParams) -> u64 {
         let len = |depth: usize| self.operands[depth].saturating_to::<usize>();
         let init_code = || if spec >= SpecId::SHANGHAI { prices.initcode_cost(len(2)) } else { 0 };
-        let own = match self.op {
+        let opcode_cost = match self.op {
             op::EXP => prices.exp_cost(self.operands[1]),
             op::KECCAK256 => prices.keccak256_cost(len(1)),
             op::CALLDATACOPY | op::CODECOPY | op::RETURNDATACOPY | op::MCOPY => {
@@ -174,7 +174,7 @@ impl Instruction {
             _ => 0,
         };
         let memory = |bytes: usize| prices.memory_cost(bytes.div_ceil(32));
-        own.saturating_add(
+        opcode_cost.saturating_add(
             memory(self.memory_end() as usize).saturating_sub(memory(self.memory_len)),
         )
     }

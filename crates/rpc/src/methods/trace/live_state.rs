@@ -9,7 +9,8 @@ use revm::{
 };
 use std::ops::Range;
 
-/// The accounts that a transaction has loaded, over the state before it.
+/// The state during a transaction: the accounts that it has loaded, layered over the state before
+/// it.
 pub(super) struct LiveState<'a, DB> {
     pub(super) loaded: &'a EvmState,
     pub(super) database: &'a mut DB,

@@ -1,4 +1,5 @@
-//! `trace_…`: calls one by one, as OpenEthereum had them, and as indexers and explorers read them.
+//! The `trace_…` methods: flat call traces in OpenEthereum's format, which indexers and explorers
+//! read.
 
 use super::{
     TraceBudget, env_of, senders::SenderScan, state_before_block, state_before_transaction, watch,
@@ -73,7 +74,7 @@ pub(super) fn register(module: &mut Module) {
     module.add_cancellable(Run::Call, "trace_rawTransaction", state_at(2), raw_transaction);
 }
 
-/// The calls of a transaction; `None` if no block includes it.
+/// Returns the call traces of a transaction, or `None` if no block includes it.
 pub(crate) fn calls_of_transaction(
     api: &Api,
     hash: &B256,
@@ -85,20 +86,21 @@ pub(crate) fn calls_of_transaction(
     Ok(Some(locate(results.trace, header, tx.index, &tx.transaction).collect()))
 }
 
-/// One call of a transaction, by its place among the calls of each that is above it.
+/// Serves `trace_get`: returns the call trace of a transaction at a trace address.
 fn get(
     api: &Api,
-    (hash, place): (B256, Vec<Index>),
+    (hash, trace_address): (B256, Vec<Index>),
     cancel: &CancelToken,
 ) -> RpcResult<Option<LocalizedTransactionTrace>> {
-    let place: Vec<usize> = place.into_iter().map(usize::from).collect();
+    let trace_address: Vec<usize> = trace_address.into_iter().map(usize::from).collect();
     let calls = calls_of_transaction(api, &hash, cancel)?.unwrap_or_default();
-    Ok(calls.into_iter().find(|call| call.trace.trace_address == place))
+    Ok(calls.into_iter().find(|call| call.trace.trace_address == trace_address))
 }
 
-/// A filter whose blocks may be tags.
+/// The parameter of `trace_filter`. Unlike alloy's filter, it accepts block tags.
 #[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
+// `expecting` fixes the text that clients see in decoding errors.
+#[serde(rename_all = "camelCase", expecting = "struct Filter")]
 struct Filter {
     from_block: Option<NumberOrTag>,
     to_block: Option<NumberOrTag>,
@@ -106,8 +108,10 @@ struct Filter {
     rest: TraceFilter,
 }
 
+/// A bound of the block range of `trace_filter`: a decimal number, or a hex number or tag.
 #[derive(Clone, Copy, Deserialize)]
-#[serde(untagged)]
+// `expecting` fixes the text that clients see in decoding errors.
+#[serde(untagged, expecting = "data did not match any variant of untagged enum NumberOrTag")]
 enum NumberOrTag {
     Number(u64),
     Tag(BlockNumberOrTag),
@@ -122,7 +126,7 @@ fn number(api: &Api, block: Option<NumberOrTag>, head: u64) -> u64 {
     }
 }
 
-/// Looks through the blocks until there are enough calls or the time of a call is over.
+/// Serves `trace_filter`: scans a block range until enough calls match or the request times out.
 fn filter(
     api: &Api,
     (filter,): (Filter,),
@@ -134,13 +138,13 @@ fn filter(
     let to = number(api, to_block, head);
     check_range(from, to, head)?;
     let matcher = filter.matcher();
-    let mut left_out = filter.after.unwrap_or(0) as usize;
+    let mut skip_count = filter.after.unwrap_or(0) as usize;
     let count = filter.count.map_or(usize::MAX, |count| count as usize);
     if matches!(from_block, Some(NumberOrTag::Tag(BlockNumberOrTag::Pending))) {
         let block = api.pending_block()?;
         let calls = calls_of_block(api, &block, cancel)?.into_iter();
         let matching = calls.filter(|call| matcher.matches(&call.trace));
-        return Ok(matching.skip(left_out).take(count).collect());
+        return Ok(matching.skip(skip_count).take(count).collect());
     }
     let mut found = Vec::new();
     let needs_sender = !filter.from_address.is_empty()
@@ -165,7 +169,7 @@ fn filter(
             _ => calls_of_block(api, &block, cancel)?,
         };
         let mut matching = calls.into_iter().filter(|call| matcher.matches(&call.trace));
-        left_out -= matching.by_ref().take(left_out).count();
+        skip_count -= matching.by_ref().take(skip_count).count();
         found.extend(matching.take(count - found.len()));
         if found.len() > RPC_TRACE_FILTER_COUNT_MAX && to > from {
             let text = format!(
@@ -238,7 +242,7 @@ fn call_many(
     })?;
     let mut simulation = Simulation::at(api, block.unwrap_or_default(), (None, None), cancel)?;
     let mut traces = Vec::new();
-    let mut room = TraceBudget::default();
+    let mut budget = TraceBudget::default();
     let env = simulation.env.clone();
     let mut bytes = 0;
     calls.try_for_each(|call| {
@@ -246,7 +250,7 @@ fn call_many(
         // Restore the environment, because a call without a gas price sets the base fee to zero.
         simulation.env = env.clone();
         let tx = simulation.transaction(request.resolve()?)?;
-        let (results, changed) = trace(&mut simulation, &tx, &types, &mut room)?;
+        let (results, changed) = trace(&mut simulation, &tx, &types, &mut budget)?;
         simulation.state.commit(changed);
         let encoded = raw_json(&results)?;
         bytes += encoded.get().len();
@@ -268,7 +272,7 @@ fn result_bytes_min(types: &Types) -> usize {
     EMPTY_BYTES + PART_BYTES * types.iter().filter(|kind| **kind != TraceType::VmTrace).count()
 }
 
-/// A signed transaction that is not sent.
+/// Traces a signed transaction without submitting it.
 fn raw_transaction(
     api: &Api,
     (raw, types, block): (Bytes, Types, Option<BlockId>),
@@ -279,7 +283,7 @@ fn raw_transaction(
     Ok(trace(&mut simulation, &env_of(&tx), &types, &mut TraceBudget::default())?.0)
 }
 
-/// All calls of a block, and the rewards for it.
+/// Returns the call traces of all transactions of a block, followed by its reward traces.
 pub(crate) fn calls_of_block(
     api: &Api,
     block: &SealedBlock,
@@ -290,12 +294,12 @@ pub(crate) fn calls_of_block(
     let calls = calls.flat_map(|(index, results)| {
         locate(results.trace, &block.header, index, &block.transactions[index])
     });
-    let place = BlockNumHash { number: block.number(), hash: block.hash() };
+    let num_hash = BlockNumHash { number: block.number(), hash: block.hash() };
     let rewards = reward_actions(&api.spec(), block);
-    Ok(calls.chain(rewards.map(|reward| reward.into_localized_trace(place))).collect())
+    Ok(calls.chain(rewards.map(|reward| reward.into_localized_trace(num_hash))).collect())
 }
 
-/// The calls of the transactions at `indices` of a block.
+/// Returns the call traces of the transactions at `indices` of a block.
 fn calls_at(
     api: &Api,
     block: &SealedBlock,
@@ -303,29 +307,30 @@ fn calls_at(
     cancel: &CancelToken,
 ) -> RpcResult<Vec<LocalizedTransactionTrace>> {
     let mut found = Vec::new();
-    let mut room = TraceBudget::default();
+    let mut budget = TraceBudget::default();
     for &index in indices {
         let mut simulation = state_before_transaction(api, &block.header, index, cancel)?;
         let (results, _) =
-            trace(&mut simulation, &env_of(&block.transactions[index]), &calls(), &mut room)?;
+            trace(&mut simulation, &env_of(&block.transactions[index]), &calls(), &mut budget)?;
         found.extend(locate(results.trace, &block.header, index, &block.transactions[index]));
     }
     Ok(found)
 }
 
-/// The traces of one of a block's transactions.
+/// Re-executes a transaction of the chain and returns the requested trace types.
 fn replay_one(
     api: &Api,
-    (header, included): &Located,
+    located: &Located,
     types: &Types,
     cancel: &CancelToken,
 ) -> RpcResult<TraceResults> {
+    let (header, included) = located;
     let mut simulation = state_before_transaction(api, header, included.index, cancel)?;
     let tx = env_of(&included.transaction);
     Ok(trace(&mut simulation, &tx, types, &mut TraceBudget::default())?.0)
 }
 
-/// The traces of all transactions of a block.
+/// Re-executes a block and returns the requested trace types for each transaction.
 fn replay(
     api: &Api,
     block: &SealedBlock,
@@ -337,9 +342,9 @@ fn replay(
         return Ok(traces);
     }
     let mut simulation = state_before_block(api, &block.header, cancel)?;
-    let mut room = TraceBudget::default();
+    let mut budget = TraceBudget::default();
     for tx in &block.transactions {
-        let (results, changed) = trace(&mut simulation, &env_of(tx), types, &mut room)?;
+        let (results, changed) = trace(&mut simulation, &env_of(tx), types, &mut budget)?;
         simulation.state.commit(changed);
         traces.push(results);
     }
@@ -356,18 +361,18 @@ fn trace(
     simulation: &mut Simulation<'_>,
     tx: &TxEnv,
     types: &Types,
-    room: &mut TraceBudget,
+    budget: &mut TraceBudget,
 ) -> RpcResult<(TraceResults, EvmState)> {
     let config = TracingInspectorConfig::from_parity_config(types);
-    let tracer = TracingInspector::new(config).with_limits(room.limits());
-    let steps = config.record_steps.then_some(&mut room.steps);
-    let (tracer, ran) = watch(simulation, tx, tracer, steps)?;
-    room.note(&tracer);
+    let tracer = TracingInspector::new(config).with_limits(budget.limits());
+    let steps = config.record_steps.then_some(&mut budget.steps);
+    let (tracer, executed) = watch(simulation, tx, tracer, steps)?;
+    budget.note(&tracer);
     let results = tracer
         .into_parity_builder()
-        .into_trace_results_with_state(&ran, types, &simulation.state)
+        .into_trace_results_with_state(&executed, types, &simulation.state)
         .map_err(RpcError::server)?;
-    Ok((results, ran.state))
+    Ok((results, executed.state))
 }
 
 fn locate(
@@ -376,14 +381,14 @@ fn locate(
     index: usize,
     tx: &Transaction,
 ) -> impl Iterator<Item = LocalizedTransactionTrace> {
-    let place = LocalizedTransactionTrace {
+    let template = LocalizedTransactionTrace {
         trace: TransactionTrace::default(),
         transaction_position: Some(index as u64),
         transaction_hash: Some(*tx.tx_hash()),
         block_number: Some(header.number),
         block_hash: Some(header.hash()),
     };
-    calls.into_iter().map(move |trace| LocalizedTransactionTrace { trace, ..place.clone() })
+    calls.into_iter().map(move |trace| LocalizedTransactionTrace { trace, ..template.clone() })
 }
 
 /// Returns the rewards of a block: that of its fee recipient first, then those of its ommers.
@@ -404,13 +409,13 @@ fn reward_actions<'a>(
         value: U256::from(wei),
     };
     base.zip(recipient).into_iter().flat_map(move |(base, recipient)| {
-        let own = block_reward(base, block.ommers.len());
-        let own = reward(recipient, RewardType::Block, own);
+        let recipient_reward = block_reward(base, block.ommers.len());
+        let recipient_reward = reward(recipient, RewardType::Block, recipient_reward);
         let ommers = block.ommers.iter().map(move |ommer| {
             let earned = ommer_reward(base, number, ommer.number);
             reward(ommer.beneficiary, RewardType::Uncle, earned)
         });
-        std::iter::once(own).chain(ommers)
+        std::iter::once(recipient_reward).chain(ommers)
     })
 }
 
@@ -447,7 +452,8 @@ mod tests {
             reward_type,
             value: U256::from(wei),
         };
-        // Five ether and a 32nd of them, and seven eighths.
+        // The miner gets 5 ether plus 1/32 of that for the ommer, whose own miner gets 7/8 of 5
+        // ether.
         let expected = [
             reward(miner, RewardType::Block, 5_156_250_000_000_000_000),
             reward(other, RewardType::Uncle, 4_375_000_000_000_000_000),

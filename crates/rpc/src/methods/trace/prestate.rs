@@ -14,9 +14,10 @@ use revm::{
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-/// Options that revm-inspectors lacks, or treats differently from geth.
+/// The options of `prestateTracer` that revm-inspectors lacks, or treats differently from geth.
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
+// `expecting` fixes the text that clients see in decoding errors.
+#[serde(rename_all = "camelCase", default, expecting = "struct Options")]
 pub(super) struct Options {
     diff_mode: bool,
     disable_code: bool,
@@ -33,8 +34,8 @@ impl Options {
         config.clone().from_value().map_err(RpcError::invalid_params)
     }
 
-    /// Returns geth's form of the library's `frame`. `changed` holds the transaction's changes to
-    /// `state`.
+    /// Converts a `frame` of revm-inspectors to geth's format. `changed` holds the transaction's
+    /// changes to `state`.
     pub(super) fn complete(
         self,
         frame: PreStateFrame,
@@ -43,27 +44,28 @@ impl Options {
     ) -> RpcResult<GethTrace> {
         let value = match frame {
             PreStateFrame::Default(accounts) => {
-                let mut shown = Map::new();
+                let mut prestate = Map::new();
                 let absent = changed.keys().filter(|_| self.include_empty);
                 for address in absent {
                     if info(state, *address)?.is_empty() {
-                        shown.insert(name(*address), json!({ "balance": U256::ZERO }));
+                        prestate.insert(name(*address), json!({ "balance": U256::ZERO }));
                     }
                 }
                 for (address, account) in &accounts.0 {
                     let before = info(state, *address)?;
                     if self.include_empty || !before.is_empty() {
-                        shown.insert(name(*address), self.prestate_json(account, &before));
+                        prestate.insert(name(*address), self.prestate_json(account, &before));
                     }
                 }
-                Value::Object(shown)
+                Value::Object(prestate)
             }
             PreStateFrame::Diff(_) => self.difference(changed, state)?,
         };
         Ok(GethTrace::JS(value))
     }
 
-    /// An account with the slots that the transaction looked at.
+    /// Returns the JSON of an account before the transaction, with the slots that the transaction
+    /// accessed.
     fn prestate_json(self, account: &AccountState, before: &AccountInfo) -> Value {
         let mut fields = self.fields(before, account.code.as_ref());
         if !account.storage.is_empty() {
@@ -87,7 +89,7 @@ impl Options {
         fields
     }
 
-    /// `pre` and `post` of all accounts that changed.
+    /// Returns the result of diff mode: the `pre` and `post` state of every changed account.
     fn difference(self, changed: &EvmState, state: &CallState) -> RpcResult<Value> {
         let mut pre = Map::new();
         let mut post = Map::new();
@@ -101,7 +103,10 @@ impl Options {
             if self.include_empty || !before.is_empty() {
                 let code = code_of(state, &before)?;
                 let mut fields = self.fields(&before, Some(&code));
-                add_storage(&mut fields, slots.iter().map(|(slot, was, _)| (*slot, *was)));
+                add_storage(
+                    &mut fields,
+                    slots.iter().map(|(slot, old_value, _)| (*slot, *old_value)),
+                );
                 pre.insert(name(*address), Value::Object(fields));
             }
             if !account.is_selfdestructed() {
@@ -111,7 +116,7 @@ impl Options {
         Ok(json!({ "pre": pre, "post": post }))
     }
 
-    /// The fields that changed.
+    /// Returns the JSON fields of an account that the transaction changed.
     fn poststate_json(
         self,
         before: &AccountInfo,
@@ -134,8 +139,8 @@ impl Options {
             }
         }
         if !slots.is_empty() {
-            add_storage(&mut fields, slots.iter().map(|(slot, _, is)| (*slot, *is)));
-            // A slot that was cleared is a change, though nothing of it is left to show.
+            add_storage(&mut fields, slots.iter().map(|(slot, _, new_value)| (*slot, *new_value)));
+            // A cleared slot counts as a change, although zero values are omitted.
             if fields.is_empty() {
                 fields.insert("storage".to_owned(), json!({}));
             }
@@ -144,7 +149,7 @@ impl Options {
     }
 }
 
-/// Slot, value before, value after.
+/// Returns an account's changed slots in order, each as slot, old value and new value.
 fn changed_slots(account: &Account) -> Vec<(U256, U256, U256)> {
     let changed = account.storage.iter().filter(|(_, slot)| slot.is_changed());
     let mut slots: Vec<_> =
@@ -153,15 +158,15 @@ fn changed_slots(account: &Account) -> Vec<(U256, U256, U256)> {
     slots
 }
 
-/// Slots without a value are left out.
+/// Adds the `storage` field with the non-zero slots, if there are any.
 fn add_storage(fields: &mut Map<String, Value>, slots: impl Iterator<Item = (U256, U256)>) {
     let word = |value: U256| hex::encode_prefixed(value.to_be_bytes::<32>());
-    let shown: Map<String, Value> = slots
+    let storage: Map<String, Value> = slots
         .filter(|(_, value)| !value.is_zero())
         .map(|(slot, value)| (word(slot), json!(word(value))))
         .collect();
-    if !shown.is_empty() {
-        fields.insert("storage".to_owned(), Value::Object(shown));
+    if !storage.is_empty() {
+        fields.insert("storage".to_owned(), Value::Object(storage));
     }
 }
 

@@ -1,5 +1,5 @@
-//! `debug_storageRangeAt`, `debug_accountRange` and `debug_codeByHash`: the state page by page, in
-//! the order of its trie.
+//! `debug_storageRangeAt`, `debug_accountRange` and `debug_codeByHash`: paginated reads of the
+//! state, in trie order.
 
 use super::state_inside_block;
 use crate::{
@@ -43,7 +43,7 @@ pub(super) fn register(module: &mut Module) {
 struct StorageRange {
     /// The slots, keyed by their hashes.
     storage: BTreeMap<B256, Slot>,
-    /// The first one that did not fit.
+    /// The hash of the first slot of the next page, if there is one.
     next_key: Option<B256>,
 }
 
@@ -53,10 +53,10 @@ struct Slot {
     value: B256,
 }
 
-/// A contract's slots before one of a block's transactions.
+/// Returns a page of a contract's storage as it was before a transaction of a block.
 fn storage_range_at(
     api: &Api,
-    (hash, Quantity(index), address, start, Quantity(most)): (
+    (hash, Quantity(index), address, start, Quantity(count_max)): (
         B256,
         Quantity,
         Address,
@@ -67,7 +67,7 @@ fn storage_range_at(
 ) -> RpcResult<StorageRange> {
     let index = usize::try_from(index).unwrap_or(usize::MAX);
     let from = first_key(&start);
-    let most = (most as usize).min(RPC_STATE_RANGE_COUNT_MAX);
+    let count_max = (count_max as usize).min(RPC_STATE_RANGE_COUNT_MAX);
     let block = api.header(hash.into())?;
     let block = block.ok_or_else(|| RpcError::server(format!("block {hash} not found")))?;
     let simulation = state_inside_block(api, hash.into(), index, (None, None), cancel)?;
@@ -79,8 +79,8 @@ fn storage_range_at(
     let mut slots = BTreeMap::new();
     if !is_new {
         let parent = persist_through(api, block.number - 1)?;
-        let wanted = most + 1 + changes.map_or(0, |changes| changes.len());
-        let found = api.store.slots_at(&address, &from, parent, wanted)?;
+        let read_count = count_max + 1 + changes.map_or(0, |changes| changes.len());
+        let found = api.store.slots_at(&address, &from, parent, read_count)?;
         slots
             .extend(found.into_iter().map(|NamedSlot { hash, slot, value }| (hash, (slot, value))));
     }
@@ -92,22 +92,22 @@ fn storage_range_at(
             slots.insert(hash, (*slot, *value))
         };
     }
-    let next_key = slots.keys().nth(most).copied();
+    let next_key = slots.keys().nth(count_max).copied();
     let word = |value: U256| B256::from(value);
     let slot = |(hash, (slot, value))| (hash, Slot { key: word(slot), value: word(value) });
-    Ok(StorageRange { storage: slots.into_iter().take(most).map(slot).collect(), next_key })
+    Ok(StorageRange { storage: slots.into_iter().take(count_max).map(slot).collect(), next_key })
 }
 
-/// Block, first key, count, whether to omit code, whether to omit storage, and geth's
-/// `incompletes`.
+/// The parameters of `debug_accountRange`: block, first key, count, whether to omit code, whether
+/// to omit storage, and geth's `incompletes`.
 type AccountRangeParams =
     (BlockId, Option<Bytes>, Option<Quantity>, Option<bool>, Option<bool>, Ignored);
 
-/// Accounts after a block, in geth's form: balances in decimal digits, roots and stored values
-/// without `0x`.
+/// Returns a page of the accounts after a block, in geth's format: balances in decimal digits,
+/// roots and stored values without `0x`.
 fn account_range(
     api: &Api,
-    (id, start, most, no_code, no_storage, _): AccountRangeParams,
+    (id, start, count_max, no_code, no_storage, _): AccountRangeParams,
     cancel: &CancelToken,
 ) -> RpcResult<Value> {
     if api.pool.read().status().0 > 0 {
@@ -115,26 +115,26 @@ fn account_range(
     }
     let header = api.stored_header(id)?.ok_or_else(|| RpcError::server("block not found"))?;
     let from = first_key(&start.unwrap_or_default());
-    let most = match most.map(u64::from) {
+    let count_max = match count_max.map(u64::from) {
         None | Some(0) => RPC_ACCOUNT_RANGE_COUNT_MAX,
-        Some(most) => (most as usize).min(RPC_ACCOUNT_RANGE_COUNT_MAX),
+        Some(count_max) => (count_max as usize).min(RPC_ACCOUNT_RANGE_COUNT_MAX),
     };
     let no_code = no_code.unwrap_or(false);
     let no_storage = no_storage.unwrap_or(false);
     let number = persist_through(api, header.number)?;
     let view = api.state(id)?.view;
-    let found = api.store.accounts_at(&from, number, most + 1)?;
-    let next = found.get(most).map(|account| STANDARD.encode(account.hash));
+    let found = api.store.accounts_at(&from, number, count_max + 1)?;
+    let next = found.get(count_max).map(|account| STANDARD.encode(account.hash));
     let mut accounts = BTreeMap::new();
-    let mut room = RPC_STATE_RANGE_COUNT_MAX;
-    for found in found.into_iter().take(most) {
+    let mut slots_left = RPC_STATE_RANGE_COUNT_MAX;
+    for found in found.into_iter().take(count_max) {
         if cancel.is_set() {
             return Err(timeout_error());
         }
         let address = found.address;
         let account = found.account;
         let root = api.backend.prove(number, address, &[], &|| cancel.is_set())?.storage_root;
-        let mut shown = json!({
+        let mut account_json = json!({
             "balance": account.balance.to_string(),
             "nonce": account.nonce,
             "root": root,
@@ -143,11 +143,11 @@ fn account_range(
             "key": found.hash,
         });
         if !no_code && account.has_code() {
-            shown["code"] = json!(view.code(account.code_hash)?);
+            account_json["code"] = json!(view.code(account.code_hash)?);
         }
         if !no_storage {
-            let slots = api.store.slots_at(&address, &B256::ZERO, number, room + 1)?;
-            room = room.checked_sub(slots.len()).ok_or_else(|| {
+            let slots = api.store.slots_at(&address, &B256::ZERO, number, slots_left + 1)?;
+            slots_left = slots_left.checked_sub(slots.len()).ok_or_else(|| {
                 let text = format!("more than {RPC_STATE_RANGE_COUNT_MAX} slots: ask for fewer accounts, or for none");
                 RpcError::invalid_params(text)
             })?;
@@ -156,10 +156,10 @@ fn account_range(
             };
             let slots: BTreeMap<B256, String> = slots.into_iter().map(slot).collect();
             if !slots.is_empty() {
-                shown["storage"] = json!(slots);
+                account_json["storage"] = json!(slots);
             }
         }
-        accounts.insert(address.to_checksum(None), shown);
+        accounts.insert(address.to_checksum(None), account_json);
     }
     let mut range = json!({ "root": hex::encode(header.state_root), "accounts": accounts });
     if let Some(next) = next {
@@ -168,7 +168,7 @@ fn account_range(
     Ok(range)
 }
 
-/// The first key that begins with these bytes.
+/// Returns the lowest 32-byte key with this prefix.
 fn first_key(bytes: &Bytes) -> B256 {
     B256::right_padding_from(&bytes[..bytes.len().min(32)])
 }

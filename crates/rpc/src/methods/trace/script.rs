@@ -4,6 +4,7 @@
 
 mod bindings;
 mod host;
+mod node_connection;
 #[cfg(test)]
 mod tests;
 mod tracer;
@@ -40,48 +41,48 @@ use tokio::sync::OwnedSemaphorePermit;
 
 /// The environment variable that gives a script host its limit of processor time, in seconds.
 pub const SCRIPT_SECONDS_VARIABLE: &str = "BLOCKRAFT_SCRIPT_SECONDS";
-/// The command of the program that hosts scripts.
+/// The subcommand that starts the program as a script host.
 const COMMAND: &str = "host-scripts";
-/// Signals that end a process whose time is over: `SIGKILL` and `SIGXCPU`.
+/// The signals that kill a process at its CPU time limit: `SIGKILL` and `SIGXCPU`.
 const TIME_SIGNALS: [i32; 2] = [9, 24];
 /// How often the wait for a script checks whether its request was cancelled.
 const CANCEL_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A transaction to run under a script.
+/// The node's request to a script host: a transaction to execute under a JavaScript tracer.
 #[derive(Debug, Serialize, Deserialize)]
 struct Job {
     code: String,
-    /// `tracerConfig` of the request.
+    /// The `tracerConfig` of the RPC request.
     settings: Value,
     rules: CfgEnv,
     block: BlockEnv,
     tx: TxEnv,
-    /// See [`Simulation::overridden`].
+    /// The overridden accounts, as in [`Simulation::overridden`].
     overridden: Vec<(Address, Option<Address>)>,
     block_hash: Option<B256>,
     tx_hash: Option<B256>,
     tx_index: Option<usize>,
 }
 
-/// A line from the host.
+/// A message from the script host to the node, sent as one line of JSON.
 #[derive(Debug, Serialize, Deserialize)]
 enum Message {
-    /// Asks for an [`AccountAnswer`].
+    /// Requests an account. The node responds with an [`AccountAnswer`].
     Account(Address),
-    /// Asks for the value of a slot.
+    /// Requests the value of a storage slot.
     Storage(Address, U256),
-    /// Asks for a code.
+    /// Requests the bytecode with this hash.
     Code(B256),
-    /// Asks for a block's hash.
+    /// Requests the hash of the block with this number.
     BlockHash(u64),
     /// The script's result. It stays text, because it may be nested more deeply than the parser
     /// allows.
     Result(Box<RawValue>),
-    /// The reason why there is no result.
+    /// The error with which the script failed.
     Failure(ScriptError),
 }
 
-/// Why a script has no result.
+/// The failure of a JavaScript tracer.
 #[derive(Debug, Serialize, Deserialize, thiserror::Error)]
 #[serde(untagged)]
 pub(super) enum ScriptError {
@@ -99,16 +100,25 @@ impl ScriptError {
     }
 }
 
-/// Balance, nonce and code hash; `None` where there is no account.
+/// The node's response to an account request: balance, nonce and code hash, or `None` if the
+/// account does not exist.
 type AccountAnswer = Option<(U256, u64, B256)>;
 
 /// The result of a script, or the reason why it has none.
 type ScriptResult = Result<Box<RawValue>, ScriptError>;
 
-/// Runs the scripts of one response, in a host that starts with the first of them.
+/// A JavaScript tracer as a request supplies it.
+#[derive(Clone, Copy)]
+pub(super) struct TracerScript<'a> {
+    pub(super) code: &'a str,
+    /// The `tracerConfig` of the request.
+    pub(super) config: &'a Value,
+}
+
+/// Runs the JavaScript tracers of one request, in a script host that starts on first use.
 #[derive(Debug)]
 pub(super) struct Scripts {
-    /// The program that hosts scripts; without it there are none.
+    /// The program that hosts scripts. Without it, JavaScript tracers are refused.
     program: Option<PathBuf>,
     workers: Workers,
     host: Option<ScriptHost>,
@@ -134,8 +144,8 @@ impl Scripts {
         &mut self,
         simulation: &Simulation<'_>,
         tx: &TxEnv,
-        place: TransactionContext,
-        script: (&str, &Value),
+        tx_context: TransactionContext,
+        script: TracerScript<'_>,
         timeouts: &Timeouts,
     ) -> RpcResult<ScriptResult> {
         let host = match &mut self.host {
@@ -150,7 +160,7 @@ impl Scripts {
                 none.insert(ScriptHost::start(program, timeouts.request, permit)?)
             }
         };
-        let result = host.trace(simulation, tx, place, script, &timeouts.start_timer())?;
+        let result = host.trace(simulation, tx, tx_context, script, &timeouts.start_timer())?;
         if matches!(result, Err(ScriptError::Timeout)) {
             // The script is still running, so the next transaction needs a new host.
             self.host = None;
@@ -169,7 +179,7 @@ impl Scripts {
 struct ScriptHost {
     process: Child,
     input: BufWriter<ChildStdin>,
-    /// A socket, because reads of a pipe have no timeout.
+    /// The host's standard output. It is a socket, because reads of a pipe have no timeout.
     output: BufReader<UnixStream>,
     _permit: OwnedSemaphorePermit,
 }
@@ -182,7 +192,7 @@ impl ScriptHost {
         output.set_read_timeout(Some(CANCEL_CHECK_INTERVAL)).map_err(start_error)?;
         let mut process = Command::new(program)
             .arg(COMMAND)
-            // The allocator would take a gigabyte of addresses to begin with.
+            // The allocator would otherwise reserve a gigabyte of address space at start.
             .env("MIMALLOC_ARENA_RESERVE", "0")
             .env(SCRIPT_SECONDS_VARIABLE, time_max.as_secs().saturating_add(1).to_string())
             .stdin(Stdio::piped())
@@ -203,29 +213,29 @@ impl ScriptHost {
         &mut self,
         simulation: &Simulation<'_>,
         tx: &TxEnv,
-        place: TransactionContext,
-        (code, settings): (&str, &Value),
+        tx_context: TransactionContext,
+        script: TracerScript<'_>,
         is_expired: &dyn Fn() -> bool,
     ) -> RpcResult<ScriptResult> {
         self.send(&Job {
-            code: code.to_owned(),
-            settings: settings.clone(),
+            code: script.code.to_owned(),
+            settings: script.config.clone(),
             rules: simulation.env.cfg_env.clone(),
             block: simulation.env.block_env.clone(),
             tx: tx.clone(),
             overridden: simulation.overridden.clone(),
-            block_hash: place.block_hash,
-            tx_hash: place.tx_hash,
-            tx_index: place.tx_index,
+            block_hash: tx_context.block_hash,
+            tx_hash: tx_context.tx_hash,
+            tx_index: tx_context.tx_index,
         })?;
         let state = &simulation.state;
         loop {
             match self.receive(simulation, is_expired)? {
                 Message::Account(address) => {
                     let info = state.basic_ref(address).map_err(RpcError::server)?;
-                    let answer: AccountAnswer =
+                    let response: AccountAnswer =
                         info.map(|info| (info.balance, info.nonce, info.code_hash));
-                    self.send(&answer)?;
+                    self.send(&response)?;
                 }
                 Message::Storage(address, slot) => {
                     self.send(&state.storage_ref(address, slot).map_err(RpcError::server)?)?;
@@ -283,7 +293,7 @@ impl ScriptHost {
 
 impl Drop for ScriptHost {
     fn drop(&mut self) {
-        // It may have ended already.
+        // The process may have exited already.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }

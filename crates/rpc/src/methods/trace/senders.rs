@@ -11,7 +11,8 @@ use alloy_primitives::Address;
 use blockraft_primitives::{Account, SealedBlock, StateReader, impersonated_sender};
 use std::{cell::OnceCell, collections::BTreeMap, ops::Range};
 
-/// A scan of a block range for the calls of some accounts.
+/// A scan of a block range that skips the blocks and transactions in which given accounts cannot be
+/// callers.
 pub(super) struct SenderScan<'a> {
     api: &'a Api,
     cancel: &'a CancelToken,
@@ -19,8 +20,8 @@ pub(super) struct SenderScan<'a> {
     senders: BTreeMap<Address, OnceCell<bool>>,
     /// The end of the last range that could not be skipped as a whole.
     unproved_end: u64,
-    /// The blocks and transactions to read before the next search. A search reads every account, so
-    /// with many accounts it would otherwise cost more than the traces that it saves.
+    /// Number of blocks and transactions to read before the next index search. A search reads every
+    /// account, so with many accounts it would otherwise cost more than the traces that it saves.
     search_delay: usize,
 }
 

@@ -18,15 +18,15 @@ use serde::Serialize;
 use serde_json::value::RawValue;
 use std::collections::BTreeMap;
 
-/// Keeps the steps of one transaction.
+/// An inspector that records the steps of one transaction as geth's struct logs.
 #[derive(Debug)]
 pub(super) struct StructLogs {
     options: GethDefaultTracingOptions,
-    /// Steps that may still be kept.
+    /// Number of steps that may still be recorded.
     left: u64,
-    /// Bytes that the text may have.
+    /// Maximum size of the JSON of the steps, in bytes.
     room: usize,
-    /// The steps, with commas between them.
+    /// The JSON of the recorded steps, separated by commas.
     text: Vec<u8>,
     /// The transaction's refund counter after the last step. revm counts refunds by frame, and geth
     /// by transaction.
@@ -38,18 +38,18 @@ pub(super) struct StructLogs {
     storage: AddressMap<BTreeMap<B256, B256>>,
 }
 
-/// A step that runs.
+/// The struct log of the instruction that is executing, which is completed when it ends.
 #[derive(Debug)]
 struct Step {
     log: StructLog,
     op: u8,
-    /// The slot, and the value to write.
+    /// The top two stack items: the slot of an `SLOAD` or `SSTORE`, and the value to write.
     operands: [U256; 2],
     state_gas_spent: i64,
 }
 
 /// The result of `debug_traceTransaction` without a tracer. Amsterdam's fields are absent before
-/// that fork.
+/// that hardfork.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Frame {
@@ -66,16 +66,16 @@ struct Frame {
 }
 
 impl StructLogs {
-    /// Creates a logger for one transaction, whose steps may occupy up to `room` bytes.
-    pub(super) fn new(options: GethDefaultTracingOptions, room: usize) -> Self {
-        let left = options.limit.filter(|limit| *limit > 0).unwrap_or(u64::MAX);
-        let text = Vec::new();
+    /// Creates a logger for one transaction, whose steps may occupy up to `json_bytes_max` bytes.
+    pub(super) fn new(options: GethDefaultTracingOptions, json_bytes_max: usize) -> Self {
+        let steps_left = options.limit.filter(|limit| *limit > 0).unwrap_or(u64::MAX);
+        let json = Vec::new();
         let storage = AddressMap::default();
         Self {
             options,
-            left,
-            room,
-            text,
+            left: steps_left,
+            room: json_bytes_max,
+            text: json,
             refund: 0,
             frame_refunds: Vec::new(),
             step: None,
@@ -83,28 +83,28 @@ impl StructLogs {
         }
     }
 
-    /// Whether there were more steps than there was room for: the run has then ended early.
+    /// Returns whether the recorded steps exceed the size limit, which halts execution early.
     pub(super) fn is_overfull(&self) -> bool {
         self.text.len() > self.room
     }
 
-    /// The trace of the transaction that ran, and how long it is.
+    /// Returns the transaction's trace, and the size of its steps in bytes.
     pub(super) fn finish(
         self,
-        ran: &ExecutionResult,
-        rules: SpecId,
+        result: &ExecutionResult,
+        spec: SpecId,
     ) -> serde_json::Result<(Box<RawValue>, usize)> {
         let length = self.text.len();
         let steps = [b"[", &self.text[..], b"]"].concat();
-        let gas = ran.gas();
-        let of_amsterdam = |value: u64| (rules >= SpecId::AMSTERDAM).then_some(value);
+        let gas = result.gas();
+        let if_amsterdam = |value: u64| (spec >= SpecId::AMSTERDAM).then_some(value);
         let frame = Frame {
-            gas: ran.tx_gas_used(),
-            failed: !ran.is_success(),
-            execution_gas_used: of_amsterdam(gas.block_regular_gas_used()),
-            state_gas_used: of_amsterdam(gas.block_state_gas_used()),
-            gas_refund: of_amsterdam(gas.final_refunded()),
-            return_value: ran.output().cloned().unwrap_or_default(),
+            gas: result.tx_gas_used(),
+            failed: !result.is_success(),
+            execution_gas_used: if_amsterdam(gas.block_regular_gas_used()),
+            state_gas_used: if_amsterdam(gas.block_state_gas_used()),
+            gas_refund: if_amsterdam(gas.final_refunded()),
+            return_value: result.output().cloned().unwrap_or_default(),
             struct_logs: serde_json::from_slice(&steps)?,
         };
         Ok((serde_json::value::to_raw_value(&frame)?, length))
@@ -115,8 +115,8 @@ impl StructLogs {
         let op = OpCode::new(code).map_or("Unknown", |op| op.as_str());
         let stack = interpreter.stack.data();
         let operand = |from_top: usize| {
-            let place = stack.len().checked_sub(from_top);
-            place.and_then(|place| stack.get(place)).copied().unwrap_or_default()
+            let index = stack.len().checked_sub(from_top);
+            index.and_then(|index| stack.get(index)).copied().unwrap_or_default()
         };
         let memory = || {
             let memory = interpreter.memory.context_memory();
@@ -143,7 +143,8 @@ impl StructLogs {
         Step { log, op: code, operands: [operand(1), operand(2)], state_gas_spent }
     }
 
-    /// The contract's slots with the one that a step has read or written.
+    /// Records the slot that a step has read or written, and returns all recorded slots of its
+    /// contract.
     fn slots(&mut self, step: &Step, interpreter: &Interpreter) -> BTreeMap<B256, B256> {
         let [slot, written] = step.operands;
         let read = interpreter.stack.data().last().copied().unwrap_or_default();

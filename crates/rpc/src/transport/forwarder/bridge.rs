@@ -2,14 +2,14 @@
 //!
 //! The bridge sends the client's requests to the current member, and keeps each until its response
 //! arrives. After a failure it repeats the client's handshake at the next member, resumes the
-//! subscriptions, and retries requests by the rules of HTTP.
+//! subscriptions, and retries requests by the same rules as over HTTP.
 //!
-//! It reads from the member only while the client has room, so a client that does not read slows
-//! its member down instead of filling the forwarder's memory.
+//! It reads from the member only while the client's buffer has capacity, so a client that does not
+//! read slows its member down instead of filling the forwarder's memory.
 
 use super::{
+    NO_MEMBER, RETRY_PAUSE, RETRY_TIME,
     members::Members,
-    relay::{NO_MEMBER, RETRY_PAUSE, RETRY_TIME},
     routing::Health,
     stamps::{Lease, outcome_unknown},
     subscriptions::Subscriptions,
@@ -53,13 +53,14 @@ use tokio_util::task::AbortOnDropHandle;
 
 const OTHER_CLUSTER: &str = "the cluster address now serves a different chain";
 
-/// Serves a client's WebSocket, whose `handshake` the member of `upstream` has accepted.
+/// Serves a client's WebSocket, after the member behind `member_socket` has accepted its
+/// `handshake`.
 pub(super) async fn serve(
     members: Arc<Members>,
     client: Arc<Connection>,
     socket: Upgraded,
     mut handshake: Request<()>,
-    upstream: Upstream,
+    member_socket: Upstream,
 ) {
     // These apply to the first handshake only: after a revert, a minimum block may never be reached
     // again.
@@ -67,22 +68,22 @@ pub(super) async fn serve(
     handshake.headers_mut().remove(CONSISTENCY);
     let (queue, queued) = mpsc::channel(RPC_SOCKET_MESSAGE_COUNT_MAX);
     let session = Arc::new(Session::new(client.clone(), queue));
-    // `websocket::run` limits the number and the size of unanswered requests.
+    // `websocket::run` limits the number and the size of in-flight requests.
     let (requests, incoming) = mpsc::unbounded_channel();
     let bridge = Bridge {
         members: members.clone(),
         session: session.clone(),
         handshake,
-        generation: upstream.generation,
+        generation: member_socket.generation,
         incoming,
         unsent: VecDeque::new(),
         sent: BTreeMap::new(),
         subscriptions: Subscriptions::default(),
     };
-    let bridge = AbortOnDropHandle::new(members.tasks.spawn(bridge.run(upstream)));
+    let bridge = AbortOnDropHandle::new(members.tasks.spawn(bridge.run(member_socket)));
     let closing = bridge.map(|it| it.unwrap_or_else(|_| CloseFrame::new(INTERNAL_ERROR, "")));
     let on_message = |mut text: RequestText| {
-        let (answered, answer) = oneshot::channel();
+        let (done_sender, done_receiver) = oneshot::channel();
         let body = Bytes::from(take(&mut text.bytes));
         let _closing = requests.send(ClientRequest {
             id: members.stamps.next_id(),
@@ -92,9 +93,9 @@ pub(super) async fn serve(
             failing_since: None,
             _memory: text,
             _busy: client.begin_call(),
-            _answered: answered,
+            _answered: done_sender,
         });
-        answer.map(drop)
+        done_receiver.map(drop)
     };
     websocket::run(socket, &session, queued, members.request_bytes_max(), closing, on_message)
         .await;
@@ -105,27 +106,28 @@ struct ClientRequest {
     id: RequestId,
     body: Bytes,
     may_repeat: bool,
-    /// Present while a request that must not be repeated is at a member.
+    /// Keeps the deadline extended while a member runs a request that must not be repeated.
     lease: Option<Lease>,
-    /// When its first attempt failed.
+    /// The time at which the request's first attempt failed.
     failing_since: Option<Instant>,
     _memory: RequestText,
     _busy: CallGuard,
-    /// Dropping it tells the client's side that the request is finished.
+    /// Dropped to notify the client's WebSocket loop that the request is finished.
     _answered: oneshot::Sender<()>,
 }
 
-/// The state that outlives a connection to a member.
+/// The requests and subscriptions of a client's WebSocket, which survive a failover to another
+/// member.
 struct Bridge {
     members: Arc<Members>,
-    /// The client's side.
+    /// The WebSocket session with the client.
     session: Arc<Session>,
     handshake: Request<()>,
     /// The generation of the cluster on which the socket was opened.
     generation: Option<u64>,
     incoming: mpsc::UnboundedReceiver<ClientRequest>,
     unsent: VecDeque<ClientRequest>,
-    /// The requests at the current member, by sequence number.
+    /// The requests sent to the current member that await a response, by sequence number.
     sent: BTreeMap<u64, ClientRequest>,
     subscriptions: Subscriptions,
 }
@@ -133,14 +135,14 @@ struct Bridge {
 /// The state of one connection to a member.
 struct Exchange {
     member: usize,
-    /// The frames to write. Their number is bounded by the requests and subscriptions, whose bytes
-    /// they share.
+    /// The queue of frames to write to the member. Their number is bounded by the requests and
+    /// subscriptions, whose bytes they share.
     frames: mpsc::UnboundedSender<UpstreamFrame>,
     /// The routing's epoch at the last read barrier.
     synced_epoch: Option<u64>,
     /// The ping that unsent requests wait for.
     ping: Option<Ping>,
-    /// The number of unsent requests that arrived before the last answered ping.
+    /// The number of unsent requests that arrived before the last acknowledged ping.
     confirmed_count: usize,
 }
 
@@ -151,7 +153,7 @@ struct Ping {
 
 /// Why a connection to a member ends.
 enum ExchangeEnd {
-    /// The socket continues on a new connection.
+    /// The client's WebSocket stays open, and continues on a new connection to a member.
     Failover,
     Close(CloseFrame),
 }
@@ -165,16 +167,16 @@ impl Exchange {
 
 impl Bridge {
     /// Relays until the socket has to be closed, and returns the frame that closes it.
-    async fn run(mut self, mut upstream: Upstream) -> CloseFrame {
+    async fn run(mut self, mut member_socket: Upstream) -> CloseFrame {
         let close = loop {
-            let member = upstream.member;
-            let end = self.exchange(upstream).await;
+            let member = member_socket.member;
+            let end = self.exchange(member_socket).await;
             self.recall_sent(member).await;
             if let ExchangeEnd::Close(close) = end {
                 break close;
             }
             match timeout(RETRY_TIME, self.reconnect(member)).await {
-                Ok(Ok(next)) => upstream = next,
+                Ok(Ok(next)) => member_socket = next,
                 Ok(Err(close)) => break close,
                 Err(_) => break CloseFrame::new(TRY_AGAIN_LATER, NO_MEMBER),
             }
@@ -188,16 +190,16 @@ impl Bridge {
     }
 
     /// Relays messages over one connection to a member.
-    async fn exchange(&mut self, upstream: Upstream) -> ExchangeEnd {
-        let member = upstream.member;
-        let (reader, writer) = tokio::io::split(TokioIo::new(upstream.socket));
+    async fn exchange(&mut self, member_socket: Upstream) -> ExchangeEnd {
+        let member = member_socket.member;
+        let (reader, writer) = tokio::io::split(TokioIo::new(member_socket.socket));
         let mut reader = FrameReader::of_server(reader, self.session.connection.clone());
         let (frames, queued) = mpsc::unbounded_channel();
         let mut writing = pin!(upstream::write(BufWriter::new(writer), queued).fuse());
-        let mut exchange =
+        let mut socket_state =
             Exchange { member, frames, synced_epoch: None, ping: None, confirmed_count: 0 };
         for (line, params) in self.subscriptions.resume() {
-            exchange.send(UpstreamFrame::Message(line, params));
+            socket_state.send(UpstreamFrame::Message(line, params));
         }
         let mut routing = self.members.routing.subscribe();
         loop {
@@ -208,7 +210,7 @@ impl Bridge {
                 }
                 // A former member that still runs may finish the requests that cannot be repeated.
                 if routing.current == member {
-                    self.send_unsent(&mut exchange, routing.epoch, routing.is_leaderless);
+                    self.send_unsent(&mut socket_state, routing.epoch, routing.is_leaderless);
                 } else if routing.health[member] == Health::Down
                     || self.sent.values().all(|request| request.may_repeat)
                 {
@@ -225,7 +227,7 @@ impl Bridge {
                 }
                 frame = reader.next() => frame,
             };
-            if let Err(end) = self.on_frame(&mut exchange, frame).await {
+            if let Err(end) = self.on_frame(&mut socket_state, frame).await {
                 return end;
             }
         }
@@ -234,29 +236,30 @@ impl Bridge {
     /// Sends waiting requests in their order. A ping comes first if the member may lack
     /// acknowledged writes, and before a request that has only one attempt, which is not spent on a
     /// member that failed after its last probe.
-    fn send_unsent(&mut self, exchange: &mut Exchange, epoch: u64, is_leaderless: bool) {
-        while exchange.ping.is_none()
+    fn send_unsent(&mut self, socket_state: &mut Exchange, epoch: u64, is_leaderless: bool) {
+        while socket_state.ping.is_none()
             && let Some(mut request) = self.unsent.pop_front()
         {
-            let barrier = !is_leaderless && exchange.synced_epoch != Some(epoch);
-            if barrier || (!request.may_repeat && exchange.confirmed_count == 0) {
+            let barrier = !is_leaderless && socket_state.synced_epoch != Some(epoch);
+            if barrier || (!request.may_repeat && socket_state.confirmed_count == 0) {
                 self.unsent.push_front(request);
-                exchange.ping = Some(Ping { epoch, unsent_count: self.unsent.len() });
-                return exchange
+                socket_state.ping = Some(Ping { epoch, unsent_count: self.unsent.len() });
+                return socket_state
                     .send(UpstreamFrame::Message(ToMember::Ping { barrier }, Bytes::new()));
             }
-            exchange.confirmed_count = exchange.confirmed_count.saturating_sub(1);
+            socket_state.confirmed_count = socket_state.confirmed_count.saturating_sub(1);
             let (stamp, lease) =
-                self.members.stamps.stamp(exchange.member, request.id, request.may_repeat);
+                self.members.stamps.stamp(socket_state.member, request.id, request.may_repeat);
             request.lease = lease;
-            exchange.send(UpstreamFrame::Message(ToMember::Request(stamp), request.body.clone()));
+            socket_state
+                .send(UpstreamFrame::Message(ToMember::Request(stamp), request.body.clone()));
             self.sent.insert(request.id.sequence, request);
         }
     }
 
     async fn on_frame(
         &mut self,
-        exchange: &mut Exchange,
+        socket_state: &mut Exchange,
         frame: Result<Option<ClientMessage>, FrameError>,
     ) -> Result<(), ExchangeEnd> {
         match frame {
@@ -264,10 +267,10 @@ impl Bridge {
                 // The client's queue reserves the memory again.
                 let message = take(&mut text.bytes);
                 drop(text);
-                self.on_message(exchange, message).await.map_err(ExchangeEnd::Close)
+                self.on_message(socket_state, message).await.map_err(ExchangeEnd::Close)
             }
             Ok(Some(ClientMessage::Ping(payload))) => {
-                exchange.send(UpstreamFrame::Pong(payload));
+                socket_state.send(UpstreamFrame::Pong(payload));
                 Ok(())
             }
             Ok(Some(ClientMessage::Pong)) => Ok(()),
@@ -287,7 +290,7 @@ impl Bridge {
 
     async fn on_message(
         &mut self,
-        exchange: &mut Exchange,
+        socket_state: &mut Exchange,
         mut message: Vec<u8>,
     ) -> Result<(), CloseFrame> {
         let malformed = || CloseFrame::new(INTERNAL_ERROR, "the member sent a malformed message");
@@ -297,7 +300,7 @@ impl Bridge {
             ToForwarder::Response { sequence, changes } => {
                 self.subscriptions.apply(changes);
                 self.session.connection.set_has_subscriptions(!self.subscriptions.is_empty());
-                self.members.note_write_at(exchange.member);
+                self.members.note_write_at(socket_state.member);
                 let mut request = self.sent.remove(&sequence).ok_or_else(malformed)?;
                 request.lease = None;
                 self.send_to_client(body).await;
@@ -318,10 +321,10 @@ impl Bridge {
                 return Err(CloseFrame::new(TRY_AGAIN_LATER, &reason));
             }
             ToForwarder::Pong { passed_barrier } => {
-                let ping = exchange.ping.take().ok_or_else(malformed)?;
-                exchange.confirmed_count = ping.unsent_count;
+                let ping = socket_state.ping.take().ok_or_else(malformed)?;
+                socket_state.confirmed_count = ping.unsent_count;
                 if passed_barrier {
-                    exchange.synced_epoch = Some(ping.epoch);
+                    socket_state.synced_epoch = Some(ping.epoch);
                 }
             }
         }
@@ -362,7 +365,9 @@ impl Bridge {
                 () = self.members.until(|routing| routing.current != member) => Err(HandshakeError::Unavailable),
             };
             match opened {
-                Ok(upstream) if upstream.generation == self.generation => return Ok(upstream),
+                Ok(member_socket) if member_socket.generation == self.generation => {
+                    return Ok(member_socket);
+                }
                 Ok(_) => return Err(CloseFrame::new(SERVICE_RESTART, OTHER_CLUSTER)),
                 Err(HandshakeError::Unavailable) => failed = member,
                 Err(HandshakeError::Refused(status)) => {
@@ -385,8 +390,8 @@ impl Bridge {
         self.send_to_client(fail_calls(&request.body, NO_MEMBER)).await;
     }
 
-    /// Queues a message once the client has room for it. The client's side ends the socket if it
-    /// stays unread.
+    /// Queues a message once the client's buffer has capacity. The client's WebSocket loop closes
+    /// the socket if the message stays unread.
     async fn send_to_client(&self, text: String) {
         if text.is_empty() {
             return;

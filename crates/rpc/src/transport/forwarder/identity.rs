@@ -1,7 +1,7 @@
 //! Decides which of the processes at the configured addresses belong to the forwarder's cluster.
 //!
 //! A port proves nothing, and neither does the cluster id, which all chains with one genesis share.
-//! Raft ids are random, so two memberships that share one have the same founding. Only
+//! Raft ids are random, so two memberships that share one descend from the same bootstrap. Only
 //! `recover --force-new-cluster` takes a Raft id into another cluster, and it always changes the
 //! cluster id.
 
@@ -13,12 +13,12 @@ use http::{HeaderName, HeaderValue};
 pub(in crate::transport) const MEMBERSHIP: HeaderName =
     HeaderName::from_static("x-blockraft-membership");
 
-/// A process's own report of its cluster.
+/// The cluster id and the members that a probed process reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Membership {
     /// The node number of the reporting process.
     own_number: u64,
-    /// `None` for an earlier release.
+    /// The cluster id; `None` if the process runs an earlier release.
     cluster_id: Option<B256>,
     members: Vec<MemberId>,
 }
@@ -28,7 +28,8 @@ pub(super) struct Membership {
 struct MemberId {
     number: u64,
     raft_id: Option<NodeId>,
-    /// It distinguishes the clusters of release 850412d, whose Raft ids are plain numbers.
+    /// The hash of the member's Raft address. It distinguishes the clusters of release 850412d,
+    /// whose Raft ids are plain numbers.
     address_hash: Option<u64>,
 }
 
@@ -40,7 +41,7 @@ pub(super) struct ClusterIdentity {
     /// The last report from each configured address.
     reports: Vec<Option<Membership>>,
     is_probed: Vec<bool>,
-    /// The number of times that another cluster has taken its place.
+    /// The number of times that the forwarder has switched to a different cluster.
     pub(super) generation: u64,
 }
 
@@ -56,7 +57,7 @@ pub(in crate::transport) fn membership_header(
 
 impl Membership {
     /// Decodes the value of [`MEMBERSHIP`].
-    pub(super) fn from_header(own_number: u64, value: &HeaderValue) -> Option<Self> {
+    pub(super) fn from_header(reporter_number: u64, value: &HeaderValue) -> Option<Self> {
         let parse = |item: &str| {
             let (id, address) = item.split_once('-')?;
             let raft_id = u64::from_str_radix(id, 16).ok()?;
@@ -66,20 +67,24 @@ impl Membership {
         let (cluster_id, items) = value.to_str().ok()?.split_once(';')?;
         let cluster_id = cluster_id.parse::<B256>().ok()?;
         let members = items.split(',').map(parse).collect::<Option<_>>()?;
-        Some(Self { own_number, cluster_id: Some(cluster_id), members })
+        Some(Self { own_number: reporter_number, cluster_id: Some(cluster_id), members })
     }
 
     /// Returns the membership of a release that reports no Raft ids, from node numbers and any Raft
     /// addresses.
     pub(super) fn without_ids<'a>(
-        own_number: u64,
+        reporter_number: u64,
         members: impl Iterator<Item = (u64, Option<&'a str>)>,
     ) -> Option<Self> {
         let mut list = Vec::new();
         for (number, address) in members {
             list.push(MemberId { number, raft_id: None, address_hash: address.map(hash) });
         }
-        (!list.is_empty()).then_some(Self { own_number, cluster_id: None, members: list })
+        (!list.is_empty()).then_some(Self {
+            own_number: reporter_number,
+            cluster_id: None,
+            members: list,
+        })
     }
 
     fn has_ids(&self) -> bool {
@@ -88,7 +93,8 @@ impl Membership {
 
     /// Returns whether the reporting process belongs to the cluster with the membership `other`.
     fn belongs_to(&self, other: &Self) -> bool {
-        let is_shared = |it: &&MemberId| self.members.iter().any(|own| own.matches(it));
+        let is_shared =
+            |candidate: &&MemberId| self.members.iter().any(|reported| reported.matches(candidate));
         let shared: Vec<_> = other.members.iter().filter(is_shared).collect();
         if self.has_ids() && other.has_ids() {
             return self.cluster_id == other.cluster_id && !shared.is_empty();
@@ -125,7 +131,8 @@ impl ClusterIdentity {
     pub(super) fn record(&mut self, address: usize, report: Option<Membership>, is_ready: bool) {
         self.reports[address] = report;
         self.is_probed[address] = true;
-        if let (Some(known), Some(report)) = (&self.known, &self.reports[address])
+        if let Some(known) = &self.known
+            && let Some(report) = &self.reports[address]
             && report.belongs_to(known)
         {
             if is_ready && (report.has_ids() || !known.has_ids()) {
@@ -169,20 +176,20 @@ mod tests {
     use super::*;
     use blockraft_primitives::raft_id;
 
-    /// Returns the report of node `own` in a cluster whose node n has the n-th of these random
+    /// Returns the report of node `reporter` in a cluster whose node n has the n-th of these random
     /// parts in its Raft id.
-    fn current(own: u64, random: &[u64]) -> Option<Membership> {
-        in_cluster(B256::ZERO, own, random)
+    fn current(reporter: u64, random: &[u64]) -> Option<Membership> {
+        in_cluster(B256::ZERO, reporter, random)
     }
 
-    fn in_cluster(cluster_id: B256, own: u64, random: &[u64]) -> Option<Membership> {
+    fn in_cluster(cluster_id: B256, reporter: u64, random: &[u64]) -> Option<Membership> {
         let ids = (1..).zip(random).map(|(number, random)| raft_id(number, *random).unwrap());
         let members: Vec<_> = ids.map(|id| (id, format!("host:{}", node_number(id)))).collect();
-        Membership::from_header(own, &membership_header(cluster_id, &members))
+        Membership::from_header(reporter, &membership_header(cluster_id, &members))
     }
 
-    fn earlier(own: u64, addresses: &[Option<&str>]) -> Option<Membership> {
-        Membership::without_ids(own, (1..).zip(addresses.iter().copied()))
+    fn earlier(reporter: u64, addresses: &[Option<&str>]) -> Option<Membership> {
+        Membership::without_ids(reporter, (1..).zip(addresses.iter().copied()))
     }
 
     fn founded() -> ClusterIdentity {

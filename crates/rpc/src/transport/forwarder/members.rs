@@ -31,7 +31,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 /// Maximum size of the response to one of the forwarder's own requests.
 const PROBE_BYTES_MAX: usize = 64 * 1024;
-/// Unused connections that are kept for each member.
+/// The maximum number of idle connections kept open to each member.
 const IDLE_LINK_COUNT_MAX: usize = 256;
 /// The call that carries a read barrier. Its result is ignored.
 const BARRIER_CALL: &str = r#"{"jsonrpc":"2.0","id":0,"method":"web3_clientVersion"}"#;
@@ -39,8 +39,8 @@ const BARRIER_CALL: &str = r#"{"jsonrpc":"2.0","id":0,"method":"web3_clientVersi
 /// The members behind a forwarder.
 pub(super) struct Members {
     pub(super) members: Vec<Member>,
-    /// The limit that the last probe reported. It depends on the chain, so all members have the
-    /// same.
+    /// The request size limit that the last probe reported. It depends on the chain, so it is the
+    /// same on all members.
     pub(super) request_bytes_max: AtomicU32,
     pub(super) routing: watch::Sender<Routing>,
     pub(super) stamps: Stamps,
@@ -54,7 +54,7 @@ pub(super) struct Member {
     pub(super) suspected: Notify,
 }
 
-/// A connection to a member.
+/// An HTTP connection from the forwarder to a member.
 pub(super) struct Link {
     sender: http1::SendRequest<Full<Bytes>>,
     /// A second handle of the socket, because hyper cannot close only the sending side. `None` once
@@ -68,7 +68,8 @@ pub(super) struct Link {
 }
 
 impl Members {
-    /// Probes the members until `stopped` is cancelled.
+    /// Creates the member set, and starts tasks that probe the members until `stopped` is
+    /// cancelled.
     pub(super) fn start(addresses: Vec<String>, stopped: &CancellationToken) -> Arc<Self> {
         let member = |address| Member { address, idle: Mutex::default(), suspected: Notify::new() };
         let this = Arc::new(Self {
@@ -104,27 +105,29 @@ impl Members {
     /// Returns an unused connection to a member, or opens one.
     pub(super) async fn link(&self, member: usize) -> Option<Link> {
         let generation = Some(self.routing.borrow().identity.generation);
-        let idle = std::iter::from_fn(|| self.members[member].idle.lock().pop())
-            .find(|link| !link.sender.is_closed() && link.generation == generation);
+        let idle =
+            std::iter::from_fn(|| self.members[member].idle.lock().pop()).find(|connection| {
+                !connection.sender.is_closed() && connection.generation == generation
+            });
         if idle.is_some() { idle } else { self.connect(member).await }
     }
 
-    /// Keeps a connection whose response has been read.
-    pub(super) fn release(&self, member: usize, link: Link) {
+    /// Returns a connection to the idle pool after its response has been read.
+    pub(super) fn release(&self, member: usize, connection: Link) {
         let mut idle = self.members[member].idle.lock();
-        if link.socket.is_some() && idle.len() < IDLE_LINK_COUNT_MAX {
-            idle.push(link);
+        if connection.socket.is_some() && idle.len() < IDLE_LINK_COUNT_MAX {
+            idle.push(connection);
         }
     }
 
-    /// Discards a member's unused connections after a failure, and has it probed.
+    /// Discards a member's unused connections after a failure, and triggers a probe.
     pub(super) fn suspect(&self, member: usize) {
         self.members[member].idle.lock().clear();
         self.members[member].suspected.notify_one();
     }
 
-    /// Notes that a member may have committed a write. If it is a former one, the current member's
-    /// last barrier may precede that.
+    /// Records that a member may have committed a write. If it is no longer the current member, the
+    /// current one's last read barrier may precede that write.
     pub(super) fn note_write_at(&self, member: usize) {
         if self.routing.borrow().current != member {
             self.routing.send_modify(|routing| routing.epoch += 1);
@@ -135,24 +138,24 @@ impl Members {
     /// Without a leader, the member's state is served as it is.
     pub(super) async fn synced_link(&self, member: usize) -> Option<Link> {
         let epoch = Some(self.routing.borrow().epoch);
-        let mut link = self.link(member).await?;
-        if link.synced_epoch == epoch || self.routing.borrow().is_leaderless {
-            return Some(link);
+        let mut connection = self.link(member).await?;
+        if connection.synced_epoch == epoch || self.routing.borrow().is_leaderless {
+            return Some(connection);
         }
         let barrier = own_call().header(CONSISTENCY, "linearizable");
         let response = tokio::select! {
-            response = link.fetch(barrier, BARRIER_CALL) => response?,
+            response = connection.fetch(barrier, BARRIER_CALL) => response?,
             () = self.until(|routing| routing.is_leaderless) => return None,
         };
-        link.synced_epoch = epoch;
-        is_serving(&response).then_some(link)
+        connection.synced_epoch = epoch;
+        is_serving(&response).then_some(connection)
     }
 
     /// Opens a connection, and verifies that it leads to a member of the cluster. Another process
     /// may have taken the port since the last probe.
     async fn connect(&self, member: usize) -> Option<Link> {
-        let mut link = self.open(member).await?;
-        self.probe(member, &mut link).await?.then_some(link)
+        let mut connection = self.open(member).await?;
+        self.probe(member, &mut connection).await?.then_some(connection)
     }
 
     /// Opens a connection to whichever process has a member's address.

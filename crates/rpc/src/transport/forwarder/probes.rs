@@ -18,19 +18,20 @@ use std::{
 };
 use tokio::time::{Instant, sleep, timeout};
 
-/// Pause between two probes of a member.
+/// Interval between probes of a member.
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
-/// A member that does not respond to a probe within this time hangs.
+/// A member that does not respond to a probe within this time is considered down.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The call from which the membership of an earlier release is read.
 const STATUS_CALL: &str = r#"{"jsonrpc":"2.0","id":0,"method":"blockraft_status"}"#;
 
 impl Members {
     pub(super) async fn keep_probing(self: Arc<Self>, member: usize) {
-        let mut kept = None;
+        let mut reusable = None;
         loop {
-            kept = timeout(PROBE_TIMEOUT, self.probe_any(member, kept)).await.ok().flatten();
-            if kept.is_none() {
+            reusable =
+                timeout(PROBE_TIMEOUT, self.probe_any(member, reusable)).await.ok().flatten();
+            if reusable.is_none() {
                 self.record(member, Health::Down, None);
             }
             tokio::select! {
@@ -42,25 +43,25 @@ impl Members {
 
     /// Probes on the connection of the last probe, or else on a new one. Returns the connection
     /// that worked.
-    async fn probe_any(&self, member: usize, kept: Option<Link>) -> Option<Link> {
-        if let Some(mut link) = kept
-            && self.probe(member, &mut link).await.is_some()
+    async fn probe_any(&self, member: usize, reusable: Option<Link>) -> Option<Link> {
+        if let Some(mut connection) = reusable
+            && self.probe(member, &mut connection).await.is_some()
         {
-            return Some(link);
+            return Some(connection);
         }
-        let mut link = self.open(member).await?;
-        self.probe(member, &mut link).await?;
-        Some(link)
+        let mut connection = self.open(member).await?;
+        self.probe(member, &mut connection).await?;
+        Some(connection)
     }
 
     /// Probes the process at the other end of a connection, and records the result. Returns whether
     /// it is a member of the cluster and takes requests; `None` if it does not respond like a node.
-    pub(super) async fn probe(&self, member: usize, link: &mut Link) -> Option<bool> {
+    pub(super) async fn probe(&self, member: usize, connection: &mut Link) -> Option<bool> {
         let mut request = Request::get("/readyz");
         if let Some(extension) = self.stamps.extension(member) {
             request = request.header(EXTENSION, to_header(&extension));
         }
-        let response = link.fetch(request, "").await?;
+        let response = connection.fetch(request, "").await?;
         let headers = response.headers();
         self.stamps.record_clock(member, from_header(headers, CLOCK));
         let report: Value = serde_json::from_slice(response.body()).unwrap_or_default();
@@ -76,12 +77,12 @@ impl Members {
             (Some(number), Some(header)) => Membership::from_header(number, header),
             (Some(number), None) if health == Health::Stopping => voters(number, &report),
             (Some(number), None) => {
-                let status = link.fetch(own_call(), STATUS_CALL).await?;
+                let status = connection.fetch(own_call(), STATUS_CALL).await?;
                 listed_members(number, status.body()).or_else(|| voters(number, &report))
             }
         };
         let generation = self.record(member, health, membership);
-        link.generation = generation;
+        connection.generation = generation;
         let limit = headers.get(REQUEST_LIMIT).filter(|_| generation.is_some());
         if let Some(limit) = limit.and_then(|limit| limit.to_str().ok()?.parse().ok()) {
             self.request_bytes_max.store(limit, Relaxed);
@@ -125,15 +126,15 @@ impl Members {
 }
 
 /// Returns the membership in a response to [`STATUS_CALL`]. A member may not serve that namespace.
-fn listed_members(own_number: u64, response: &[u8]) -> Option<Membership> {
+fn listed_members(reporter_number: u64, response: &[u8]) -> Option<Membership> {
     let response: Value = serde_json::from_slice(response).ok()?;
     let members = response["result"]["members"].as_array()?.iter();
     let members = members.filter_map(|it| Some((it["id"].as_u64()?, it["raftAddr"].as_str())));
-    Membership::without_ids(own_number, members)
+    Membership::without_ids(reporter_number, members)
 }
 
 /// Returns the membership in the body of `/readyz`, which has only the voters' numbers.
-fn voters(own_number: u64, report: &Value) -> Option<Membership> {
+fn voters(reporter_number: u64, report: &Value) -> Option<Membership> {
     let numbers = report["voters"].as_array()?.iter().filter_map(Value::as_u64);
-    Membership::without_ids(own_number, numbers.map(|number| (number, None)))
+    Membership::without_ids(reporter_number, numbers.map(|number| (number, None)))
 }

@@ -1,7 +1,7 @@
-//! Relays the requests of one client, and retries them where that is safe.
+//! Forwards the HTTP requests of one client to a member, and retries them where that is safe.
 
 use super::{
-    bridge,
+    NO_MEMBER, RETRY_PAUSE, RETRY_TIME, bridge,
     headers::{head_for_member, remove_hop_by_hop},
     members::{Link, Members, is_closing},
     routing::{Health, Routing},
@@ -25,7 +25,6 @@ use crate::{
         port::{JSON, body_error_response, failure, response_dropped},
     },
 };
-use blockraft_primitives::limits::FORWARDER_RETRY_MS;
 use bytes::Bytes;
 use futures::{StreamExt, future::ready};
 use http::{
@@ -42,18 +41,10 @@ use soketto::handshake::http::is_upgrade_request;
 use std::{
     mem::take,
     sync::{Arc, atomic::Ordering::Relaxed},
-    time::Duration,
 };
 use tokio::time::{Instant, sleep, timeout};
 
-/// Pause before another attempt at the same member.
-pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(50);
-/// How long a request or a WebSocket waits for a member after its first failure.
-pub(super) const RETRY_TIME: Duration = Duration::from_millis(FORWARDER_RETRY_MS);
-/// The error after that time.
-pub(super) const NO_MEMBER: &str = "no member of the cluster is available";
-
-/// The forwarder's side of a client's connection.
+/// Forwards the HTTP requests of one client connection to the current member.
 pub(super) struct Relay {
     members: Arc<Members>,
     client: Arc<Connection>,
@@ -70,7 +61,7 @@ struct AcceptedHandshake {
     is_resumable: bool,
 }
 
-/// Why an attempt has no response.
+/// Why an attempt to forward a request to a member produced no response.
 enum AttemptError {
     NotSent,
     /// The member may have executed the request.
@@ -92,9 +83,10 @@ impl Relay {
             *self.client.upgrade.lock() = Some(hyper::upgrade::on(&mut request));
         }
         let bytes_max = self.members.request_bytes_max();
-        let time = Timeouts::default().request_body;
+        let read_timeout = Timeouts::default().request_body;
         // `text` keeps the body's memory reservation until the response.
-        let mut text = match RequestText::read(request, bytes_max, time, &self.client).await {
+        let mut text = match RequestText::read(request, bytes_max, read_timeout, &self.client).await
+        {
             Ok(text) => text,
             Err(reason) => {
                 self.client.has_unread_body.store(true, Relaxed);
@@ -112,9 +104,15 @@ impl Relay {
         let AcceptedHandshake { request, member, generation, upgrade, is_resumable } = accepted;
         let (Ok(client), Ok(socket)) = (client.await, upgrade.await) else { return };
         if is_resumable {
-            let upstream = Upstream { member, generation, socket };
-            bridge::serve(self.members.clone(), self.client.clone(), client, request, upstream)
-                .await;
+            let member_socket = Upstream { member, generation, socket };
+            bridge::serve(
+                self.members.clone(),
+                self.client.clone(),
+                client,
+                request,
+                member_socket,
+            )
+            .await;
         } else {
             self.tunnel(member, client, socket).await;
         }
@@ -181,19 +179,20 @@ impl Relay {
         id: RequestId,
         may_repeat: bool,
     ) -> Result<HttpResponse, AttemptError> {
-        let link = async {
-            let mut link = if request.method() == Method::POST || is_upgrade_request(request) {
+        let connect = async {
+            let mut connection = if request.method() == Method::POST || is_upgrade_request(request)
+            {
                 self.members.synced_link(member).await?
             } else {
                 self.members.link(member).await?
             };
-            // A request that has only one attempt is not spent on a member that failed after its
-            // last probe.
-            (may_repeat || link.is_alive().await).then_some(link)
+            // Check liveness first, so that the only attempt of an unrepeatable request is not
+            // spent on a member that failed after its last probe.
+            (may_repeat || connection.is_alive().await).then_some(connection)
         };
-        let mut link = tokio::select! {
+        let mut connection = tokio::select! {
             biased;
-            link = link => link.ok_or(AttemptError::NotSent)?,
+            connection = connect => connection.ok_or(AttemptError::NotSent)?,
             () = self.members.until(|routing| routing.current != member) => return Err(AttemptError::NotSent),
         };
         let (stamp, lease) = self.members.stamps.stamp(member, id, may_repeat);
@@ -202,9 +201,9 @@ impl Relay {
             if request.method() == Method::POST {
                 stamped.headers_mut().insert(STAMP, to_header(&stamp));
             }
-            let response = link.send(stamped, self.input_closed(request.body())).await?;
+            let response = connection.send(stamped, self.input_closed(request.body())).await?;
             if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-                return Some(self.accept_handshake(member, &link, request, response));
+                return Some(self.accept_handshake(member, &connection, request, response));
             }
             // A stopping member fails the calls that wait for its cluster. A running one also
             // closes the connection when it refuses a request without reading its body.
@@ -217,7 +216,7 @@ impl Relay {
             {
                 return None;
             }
-            self.receive(member, link, response).await
+            self.receive(member, connection, response).await
         };
         let is_abandoned = |routing: &Routing| {
             routing.current != member && (may_repeat || routing.health[member] == Health::Down)
@@ -232,19 +231,19 @@ impl Relay {
         response.ok_or(AttemptError::OutcomeUnknown { has_enforced_deadline })
     }
 
-    /// Keeps a member's side of a new WebSocket, and returns the response that completes the
+    /// Stores the member's side of a new WebSocket, and returns the response that completes the
     /// client's handshake.
     fn accept_handshake(
         &self,
         member: usize,
-        link: &Link,
+        connection: &Link,
         request: &Request<Bytes>,
         mut response: Response<Incoming>,
     ) -> HttpResponse {
         *self.websocket.lock() = Some(AcceptedHandshake {
             request: request.clone().map(drop),
             member,
-            generation: link.generation,
+            generation: connection.generation,
             upgrade: hyper::upgrade::on(&mut response),
             is_resumable: response.headers_mut().remove(RESUMABLE).is_some(),
         });
@@ -260,11 +259,12 @@ impl Relay {
         }
     }
 
-    /// Returns a member's response for the client; `None` if its body breaks off.
+    /// Returns a member's response for the client; `None` if the connection fails before the body
+    /// is complete.
     async fn receive(
         &self,
         member: usize,
-        link: Link,
+        connection: Link,
         response: Response<Incoming>,
     ) -> Option<HttpResponse> {
         let (mut head, body) = response.into_parts();
@@ -274,7 +274,7 @@ impl Relay {
             // Only the live page's event stream has no length.
             let members = self.members.clone();
             let changed = async move { members.until(|routing| routing.current != member).await };
-            let events = body.into_data_stream().scan(link, |_, event| ready(event.ok()));
+            let events = body.into_data_stream().scan(connection, |_, event| ready(event.ok()));
             return Some(Response::from_parts(
                 head,
                 ResponseBody::events(events.take_until(changed)),
@@ -283,13 +283,13 @@ impl Relay {
         let body = if length < LONG_BYTES as u64 {
             ResponseBody::short(body.collect().await.ok()?.to_bytes())
         } else {
-            let Some(held) = self.client.hold_answer(length as usize).await else {
+            let Some(reservation) = self.client.hold_answer(length as usize).await else {
                 return Some(for_any_origin(response_dropped()));
             };
-            ResponseBody::long(body.collect().await.ok()?.to_bytes(), held)
+            ResponseBody::long(body.collect().await.ok()?.to_bytes(), reservation)
         };
         if is_reusable {
-            self.members.release(member, link);
+            self.members.release(member, connection);
         }
         Some(Response::from_parts(head, body))
     }

@@ -1,4 +1,5 @@
-//! Chooses the forwarder's member from the results of probes. Time is an argument.
+//! Chooses the member that the forwarder sends requests to, from the results of probes. It reads no
+//! clock: callers pass the time.
 
 use super::identity::{ClusterIdentity, Membership};
 use std::time::Duration;
@@ -10,7 +11,7 @@ const UNREADY_GRACE: Duration = Duration::from_millis(700);
 /// How long a running majority may have no ready member before reads stop waiting for a leader.
 const ELECTION_WAIT: Duration = Duration::from_secs(5);
 
-/// The result of a probe, from worst to best.
+/// A member's health according to its last probe, ordered from worst to best.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Health {
     /// The member is dead or hangs, or another process has its address.
@@ -38,7 +39,7 @@ pub(super) struct Routing {
     reported: Vec<Option<Health>>,
     /// When each member was last ready; `None` if it has been down since.
     ready_at: Vec<Option<Instant>>,
-    /// Since when a majority has been running without a ready member.
+    /// The time since which a majority has been running without a ready member.
     electing_since: Option<Instant>,
 }
 

@@ -18,12 +18,13 @@ use std::{
     },
 };
 
-/// Deadlines that one probe extends, oldest first. More would exceed the size of a request's head.
+/// The maximum number of deadlines that one probe extends, oldest first. More would exceed the size
+/// of a request's head.
 const EXTENDED_COUNT_MAX: usize = 16 * 1024;
 /// The method that consumes the events of a filter.
 const POLL: &[u8] = b"eth_getFilterChanges";
 
-/// The source of one forwarder's stamps.
+/// Issues the ids and deadlines that a forwarder attaches to requests.
 pub(super) struct Stamps {
     forwarder: u64,
     next_sequence: AtomicU64,
@@ -33,15 +34,15 @@ pub(super) struct Stamps {
 
 #[derive(Default)]
 struct MemberDeadlines {
-    /// `None` for a member of an earlier release.
+    /// The last sample of the member's clock; `None` for a member of an earlier release.
     clock: Option<ClockSample>,
     are_enforced: bool,
     /// The sequence numbers of the requests with a [`Lease`].
     leased: BTreeSet<u64>,
 }
 
-/// Has a request's deadline extended until it is dropped. The deadline is then at most
-/// [`FORWARDER_DEADLINE_MS`] away.
+/// Makes probes extend a request's deadline until the lease is dropped. The deadline is then at
+/// most [`FORWARDER_DEADLINE_MS`] away.
 pub(super) struct Lease {
     member: Arc<Mutex<MemberDeadlines>>,
     sequence: u64,
@@ -107,7 +108,7 @@ impl Stamps {
         Some(DeadlineExtension { forwarder: self.forwarder, sequences, until })
     }
 
-    /// Notes that a request may have run, and that its client will not get the response. Filters
+    /// Records that a request may have run, and that its client will not get the response. Filters
     /// then stop assuming that their last events were delivered.
     pub(super) fn record_loss(&self, body: &[u8]) {
         if body.windows(POLL.len()).any(|window| window == POLL) {

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 #[derive(Debug, Default)]
 pub(super) struct Subscriptions {
     by_id: BTreeMap<U128, Subscription>,
-    /// The size of all their parameters.
+    /// The total size of the subscriptions' parameters, in bytes.
     pub(super) params_bytes: usize,
 }
 

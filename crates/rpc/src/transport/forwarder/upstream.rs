@@ -14,7 +14,7 @@ use tokio::{
     sync::mpsc,
 };
 
-/// An open WebSocket to a member, which belongs to one client.
+/// The forwarder's open WebSocket to a member, on behalf of one client.
 pub(super) struct Upstream {
     pub(super) member: usize,
     /// The generation of the member's cluster.
@@ -22,7 +22,7 @@ pub(super) struct Upstream {
     pub(super) socket: Upgraded,
 }
 
-/// Why a member has not accepted a handshake.
+/// Why a member has not accepted a WebSocket handshake.
 pub(super) enum HandshakeError {
     /// The member is down or busy, so another attempt may succeed.
     Unavailable,
@@ -32,7 +32,7 @@ pub(super) enum HandshakeError {
     NotResumable,
 }
 
-/// A frame for a member.
+/// A WebSocket frame that the forwarder sends to a member.
 pub(super) enum UpstreamFrame {
     Message(ToMember, Bytes),
     Pong(Vec<u8>),
@@ -45,14 +45,15 @@ impl Upstream {
         member: usize,
         handshake: &Request<()>,
     ) -> Result<Self, HandshakeError> {
-        let mut link = members.link(member).await.ok_or(HandshakeError::Unavailable)?;
-        let response = link.send(handshake.clone().map(|()| Full::default()), pending()).await;
+        let mut connection = members.link(member).await.ok_or(HandshakeError::Unavailable)?;
+        let response =
+            connection.send(handshake.clone().map(|()| Full::default()), pending()).await;
         let response = response.ok_or(HandshakeError::Unavailable)?;
         match response.status() {
             StatusCode::SWITCHING_PROTOCOLS if response.headers().contains_key(RESUMABLE) => {
                 let socket = hyper::upgrade::on(response).await;
                 let socket = socket.map_err(|_| HandshakeError::Unavailable)?;
-                Ok(Self { member, generation: link.generation, socket })
+                Ok(Self { member, generation: connection.generation, socket })
             }
             StatusCode::SWITCHING_PROTOCOLS => Err(HandshakeError::NotResumable),
             status if status.is_client_error() => Err(HandshakeError::Refused(status)),

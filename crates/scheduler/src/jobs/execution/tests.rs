@@ -1,6 +1,7 @@
 use super::*;
 use crate::{
-    jobs::{Evidence, JobEvent, JobId},
+    job_id::JobId,
+    jobs::{Evidence, JobEvent},
     units::{Fence, Unit, UnitAnswer, UnitId, UnitRefusal, UnitRefusalReply},
 };
 use JobCommand::{Alarm, Close, Discard, Keep, RunAlone, RunOwn, Send, Wake};
@@ -12,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 const CLUSTER: B256 = B256::repeat_byte(1);
 
-/// Calls to as many contracts, heavy enough to be shared out.
+/// Returns a block of `count` calls to different contracts, heavy enough to be distributed.
 pub(super) fn work(term: u64, height: u64, count: u64) -> BlockWork {
     let call = |from: u64| {
         let tx = TxEip1559 {
@@ -58,22 +59,22 @@ fn pool_work(unit: &Unit) -> &PoolWork {
     }
 }
 
-pub(super) fn role_event(term: u64, others: &[NodeId]) -> JobEvent {
-    JobEvent::Role { leading: Some(term), others: others.to_vec() }
+pub(super) fn role_event(term: u64, peers: &[NodeId]) -> JobEvent {
+    JobEvent::Role { leading: Some(term), others: peers.to_vec() }
 }
 
-fn tracker(others: &[NodeId]) -> JobTracker {
+fn tracker(peers: &[NodeId]) -> JobTracker {
     let mut tracker = JobTracker::new(1, CLUSTER, 1, Distribution::Auto);
-    assert_eq!(tracker.step(Micros(0), role_event(4, others)), []);
+    assert_eq!(tracker.step(Micros(0), role_event(4, peers)), []);
     assert_eq!(tracker.step(Micros(0), JobEvent::Applied { height: 8 }), []);
     tracker
 }
 
-/// No job is open longer.
+/// Maximum time for which a job stays open after the leader has finished its shares.
 pub(super) const OPEN_US_MAX: u64 =
     2 * (limits::HEDGE_US_MAX + limits::UNIT_RUN_US_MAX + limits::UNIT_PARENT_WAIT_MS * 1000);
 
-/// Opens a job: units by member, and when the timer is to come.
+/// Opens a job. Returns the work unit of each member, and the time at which the timer fires.
 fn open(tracker: &mut JobTracker, now: Micros) -> (BTreeMap<NodeId, Unit>, Micros) {
     let commands = tracker.begin(now, work(4, 9, 600));
     let mut units = BTreeMap::new();
@@ -94,9 +95,9 @@ fn answer(unit: &Unit, executor: NodeId, result: &'static [u8]) -> JobEvent {
     JobEvent::Answered(UnitAnswer { echo: unit.id, executor, run_us: 900, result })
 }
 
-/// The leader has run its own share, the first of a job.
-fn own_run(job: JobId, took_us: u64) -> JobEvent {
-    JobEvent::OwnDone { job, share: 0, took_us }
+/// Returns the event that the leader has finished the first share of a job.
+fn own_run(job: JobId, elapsed_us: u64) -> JobEvent {
+    JobEvent::OwnDone { job, share: 0, took_us: elapsed_us }
 }
 
 /// Runs the leader's own shares until the job is closed, and returns their numbers.
@@ -158,19 +159,19 @@ fn distributed_block_execution_completes_once_every_worker_returns_its_results()
 
 #[test]
 fn reasons_for_executing_a_block_only_on_the_leader_are_counted() {
-    let alone = |tracker: &mut JobTracker, work: BlockWork, reason: LocalReason| {
+    let local = |tracker: &mut JobTracker, work: BlockWork, reason: LocalReason| {
         let commands = tracker.begin(Micros(0), work);
         assert_eq!(commands, [RunAlone { reason }]);
         assert_eq!(tracker.counters().decisions[reason.name()], 1);
     };
-    alone(
+    local(
         &mut JobTracker::new(1, CLUSTER, 1, Distribution::Off),
         work(4, 9, 600),
         LocalReason::Off,
     );
-    alone(&mut tracker(&[]), work(4, 9, 600), LocalReason::Alone);
-    alone(&mut tracker(&[2]), work(5, 9, 600), LocalReason::Deposed);
-    alone(&mut tracker(&[2]), work(4, 9, 3), LocalReason::Light);
+    local(&mut tracker(&[]), work(4, 9, 600), LocalReason::Alone);
+    local(&mut tracker(&[2]), work(5, 9, 600), LocalReason::Deposed);
+    local(&mut tracker(&[2]), work(4, 9, 3), LocalReason::Light);
 }
 
 #[test]
@@ -196,9 +197,9 @@ fn remote_execution_result_must_match_the_request_id_and_the_assigned_worker() {
         |id| id.share = 9,
     ];
     for change in changes {
-        let mut stranger = units[&2].clone();
-        change(&mut stranger.id);
-        assert_eq!(tracker.step(Micros(1_000), answer(&stranger, 2, b"x")), []);
+        let mut mismatched = units[&2].clone();
+        change(&mut mismatched.id);
+        assert_eq!(tracker.step(Micros(1_000), answer(&mismatched, 2, b"x")), []);
     }
     assert_eq!(tracker.step(Micros(1_000), answer(&units[&2], 3, b"x")), []);
     assert_eq!(units_counted(&tracker, "stray"), 10);
@@ -211,14 +212,14 @@ fn timed_out_execution_task_is_reassigned_once_then_runs_on_the_leader() {
     let (units, wake) = open(&mut tracker, Micros(0));
     tracker.step(Micros(1_000), answer(&units[&2], 2, b"x"));
     let commands = tracker.step(wake, JobEvent::Timer);
-    let [Send { to: 2, unit: again }, Wake { at }] = &commands[..] else { panic!("{commands:?}") };
-    assert_eq!((again.id.share, again.id.attempt), (units[&3].id.share, 2));
-    assert_eq!(again.work, units[&3].work);
+    let [Send { to: 2, unit: retry }, Wake { at }] = &commands[..] else { panic!("{commands:?}") };
+    assert_eq!((retry.id.share, retry.id.attempt), (units[&3].id.share, 2));
+    assert_eq!(retry.work, units[&3].work);
     let commands = tracker.step(*at, JobEvent::Timer);
     assert!(closes(&commands) && keeps(&commands).is_empty());
     assert!(at.0 <= OPEN_US_MAX);
     assert_eq!(units_counted(&tracker, "hedged"), 1);
-    // Neither is given any more work before it has answered.
+    // Neither is given any more work before it has responded.
     let commands = tracker.begin(*at, work(4, 9, 600));
     assert_eq!(commands, [RunAlone { reason: LocalReason::Alone }]);
 }
@@ -250,7 +251,7 @@ fn execution_task_rejected_by_a_worker_is_reassigned_immediately() {
     let commands = tracker.step(Micros(1_500), JobEvent::Refused(refused.clone()));
     let [Send { to: 2, unit }, Wake { .. }] = &commands[..] else { panic!("{commands:?}") };
     assert_eq!(tracker.counters().refusals["lagging"], 1);
-    // Once.
+    // A repeated refusal is ignored.
     assert_eq!(tracker.step(Micros(1_600), JobEvent::Refused(refused)), []);
     let lost = JobEvent::Lost { to: 2, unit: unit.id };
     assert_eq!(tracker.step(Micros(1_700), lost), [Close { job: job_id(0) }]);
@@ -262,9 +263,9 @@ fn workers_returning_different_execution_results_raise_an_alarm_and_both_are_rec
     let (units, wake) = open(&mut tracker, Micros(0));
     tracker.step(Micros(1_000), answer(&units[&2], 2, b"x"));
     let commands = tracker.step(wake, JobEvent::Timer);
-    let [Send { unit: again, .. }, Wake { .. }] = &commands[..] else { panic!("{commands:?}") };
-    // The repetition is answered first; the original comes when the block is on its way.
-    assert_eq!(keeps(&tracker.step(wake, answer(again, 2, b"one"))).len(), 1);
+    let [Send { unit: retry, .. }, Wake { .. }] = &commands[..] else { panic!("{commands:?}") };
+    // The result of the retry arrives first, and that of the original after the job has closed.
+    assert_eq!(keeps(&tracker.step(wake, answer(retry, 2, b"one"))).len(), 1);
     let commands = tracker.step(wake, answer(&units[&3], 3, b"two"));
     let transactions = work(4, 9, 600).transactions;
     let hash = |id: &AdmissionId| *transactions[(id.0 - 100) as usize].tx_hash();
@@ -286,7 +287,7 @@ fn execution_results_of_a_worker_that_contradicts_its_own_response_are_discarded
     let commands = tracker.step(Micros(1_000), answer(&units[&2], 2, b"z"));
     let share = units[&2].id.share;
     assert!(matches!(&commands[..], [Discard { share: s, .. }, Alarm(_)] if *s == share));
-    // There is nothing left to forget.
+    // There is no result left to discard.
     let commands = tracker.step(Micros(1_000), answer(&units[&2], 2, b"y"));
     assert!(matches!(&commands[..], [Alarm(_)]), "{commands:?}");
 }
@@ -309,7 +310,7 @@ fn deposed_leader_cancels_distributed_execution_and_ignores_late_responses() {
     let deposed = JobEvent::Role { leading: None, others: vec![2, 3] };
     assert_eq!(tracker.step(Micros(500), deposed), [Close { job: job_id(0) }]);
     assert_eq!(tracker.step(Micros(600), answer(&units[&2], 2, b"x")), []);
-    // Nor when it leads again.
+    // Old results are also ignored after it is elected again.
     tracker.step(Micros(700), role_event(6, &[2, 3]));
     assert_eq!(tracker.step(Micros(800), answer(&units[&3], 3, b"x")), []);
     assert_eq!(units_counted(&tracker, "stray"), 2);
@@ -320,8 +321,8 @@ fn follower_can_distribute_execution_of_an_engine_api_payload_to_other_members()
     let mut tracker = JobTracker::new(1, CLUSTER, 1, Distribution::Auto);
     let role = JobEvent::Role { leading: None, others: vec![2, 3] };
     assert_eq!(tracker.step(Micros(0), role), []);
-    let own = work(4, 9, 600);
-    let commands = tracker.begin(Micros(0), own);
+    let pool_block = work(4, 9, 600);
+    let commands = tracker.begin(Micros(0), pool_block);
     assert_eq!(commands, [RunAlone { reason: LocalReason::Deposed }]);
 
     let block = payload_work(9, 600);
@@ -349,7 +350,7 @@ fn follower_can_distribute_execution_of_an_engine_api_payload_to_other_members()
     assert_eq!(seen.len(), 600);
 }
 
-/// A first prediction from gas may be far off. The leader's own share shows that.
+/// A first prediction from gas may be far off, which the run time of the leader's share reveals.
 #[test]
 fn wrong_execution_time_estimate_does_not_mark_a_worker_as_slow() {
     for factor in [1, 20] {
@@ -357,23 +358,23 @@ fn wrong_execution_time_estimate_does_not_mark_a_worker_as_slow() {
         let work = work(4, 9, 600);
         let cost_us = factor * tracker.planner.cost_ns(&work.transactions[0]) / 1000;
         let commands = tracker.begin(Micros(0), work);
-        let mut own = Vec::new();
+        let mut local_indices = Vec::new();
         for command in commands {
             match command {
-                RunOwn { part: indices, .. } => own = indices,
+                RunOwn { part: indices, .. } => local_indices = indices,
                 Send { to, unit } => {
                     let run_us = cost_us * unit.work.transaction_count() as u64;
                     let result = Bytes::from_static(b"x");
-                    let answer = UnitAnswer { echo: unit.id, executor: to, run_us, result };
-                    tracker.step(Micros(run_us + 900), JobEvent::Answered(answer));
+                    let response = UnitAnswer { echo: unit.id, executor: to, run_us, result };
+                    tracker.step(Micros(run_us + 900), JobEvent::Answered(response));
                 }
                 _ => {}
             }
         }
-        let took_us = cost_us * own.len() as u64;
-        tracker.step(Micros(900), own_run(job_id(0), took_us));
-        for lane in tracker.available_workers(Some(4), 9).unwrap() {
-            assert!((900..1_100).contains(&lane.slowness_permille), "{factor}: {lane:?}");
+        let elapsed_us = cost_us * local_indices.len() as u64;
+        tracker.step(Micros(900), own_run(job_id(0), elapsed_us));
+        for worker in tracker.available_workers(Some(4), 9).unwrap() {
+            assert!((900..1_100).contains(&worker.slowness_permille), "{factor}: {worker:?}");
         }
     }
 }
@@ -400,48 +401,48 @@ fn remote_execution_deadlines_scale_with_the_leaders_execution_speed() {
     assert_eq!(units_counted(&tracker, "given_up"), 0);
 }
 
-/// Such a wait at most doubles the time.
+/// Waiting that long at most doubles the block's execution time.
 #[test]
 fn remote_execution_task_does_not_time_out_sooner_than_the_leader_could_run_it() {
     let mut tracker = tracker(&[2, 3]);
     open(&mut tracker, Micros(0));
     let cost_us = tracker.planner.cost_ns(&work(4, 9, 1).transactions[0]) / 1000;
     let now = Micros(400_000);
-    let took_us = 200 * cost_us;
-    let commands = tracker.step(now, own_run(job_id(0), took_us));
+    let elapsed_us = 200 * cost_us;
+    let commands = tracker.step(now, own_run(job_id(0), elapsed_us));
     let [Wake { at }] = commands[..] else { panic!("{commands:?}") };
-    // A third of the block took it so long; the others have the rest, and a little more than a
-    // third each.
-    assert!((2 * took_us..3 * took_us).contains(&at.since(now)), "{at:?}, {took_us}");
+    // The leader needed `took_us` for a third of the block. The other two members each have a
+    // little more than a third.
+    assert!((2 * elapsed_us..3 * elapsed_us).contains(&at.since(now)), "{at:?}, {elapsed_us}");
     tracker.step(at, JobEvent::Timer);
     assert_eq!(units_counted(&tracker, "given_up"), 2);
 }
 
-/// A block may be begun before its parent is applied; until then no member can begin, so none is
-/// late.
+/// A block may be started before its parent is applied; until then no member can execute it, so
+/// none is late.
 #[test]
 fn remote_execution_task_does_not_time_out_before_the_leader_applies_the_parent_block() {
     let mut tracker = tracker(&[2]);
     let (units, usual) = open(&mut tracker, Micros(0));
     tracker.step(Micros(0), answer(&units[&2], 2, b"x"));
-    let patience = usual.0;
+    let timeout_us = usual.0;
     tracker.step(Micros(0), JobEvent::Role { leading: None, others: vec![2] });
     tracker.step(Micros(0), role_event(4, &[2]));
     tracker.step(Micros(0), JobEvent::Applied { height: 7 });
 
     let (units, latest) = open(&mut tracker, Micros(0));
-    assert_eq!(latest, Micros(limits::UNIT_PARENT_WAIT_MS * 1000 + patience));
+    assert_eq!(latest, Micros(limits::UNIT_PARENT_WAIT_MS * 1000 + timeout_us));
     let other = tracker.step(Micros(600_000), JobEvent::Applied { height: 7 });
     assert_eq!(other, []);
     let at = Micros(700_000);
     let applied = tracker.step(at, JobEvent::Applied { height: 8 });
-    assert_eq!(applied, [Wake { at: at.after(patience) }]);
-    assert_eq!(tracker.step(at.after(patience), JobEvent::Timer), []);
-    assert_eq!(run_all(&mut tracker, at.after(patience), job_id(1)), [0, 1]);
-    // The next time it is known that members begin later, and the leader does more meanwhile.
-    let lanes = |d: &mut JobTracker, height| d.available_workers(Some(4), height);
+    assert_eq!(applied, [Wake { at: at.after(timeout_us) }]);
+    assert_eq!(tracker.step(at.after(timeout_us), JobEvent::Timer), []);
+    assert_eq!(run_all(&mut tracker, at.after(timeout_us), job_id(1)), [0, 1]);
+    // The next plan expects the members to start late, and gives the leader more work.
+    let workers = |d: &mut JobTracker, height| d.available_workers(Some(4), height);
     tracker.step(Micros(9_000_000), answer(&units[&2], 2, b"x"));
-    let [on_head, ahead] = [9, 10].map(|height| lanes(&mut tracker, height).unwrap()[1]);
+    let [on_head, ahead] = [9, 10].map(|height| workers(&mut tracker, height).unwrap()[1]);
     assert_eq!(ahead.overhead_ns - on_head.overhead_ns, 350_000_000);
 }
 
@@ -459,7 +460,7 @@ fn idle_member_steals_remaining_execution_tasks() {
     let mut now = Micros(0);
     while let Some(command) = commands.pop_front() {
         let event = match command {
-            // Stopped.
+            // This member is stopped.
             Send { to: 3, unit } => {
                 *run.get_mut(&3).unwrap() += pool_work(&unit).transactions.len();
                 continue;
@@ -495,9 +496,9 @@ fn stopped_worker_is_readmitted_after_a_successful_probe() {
     run_all(&mut tracker, wake, job_id(0));
     let lost = JobEvent::Lost { to: 2, unit: units[&2].id };
     assert_eq!(tracker.step(wake, lost), []);
-    let alone = |reason| RunAlone { reason };
+    let local = |reason| RunAlone { reason };
     let block = |d: &mut JobTracker, at| d.begin(at, work(4, 9, 600));
-    assert_eq!(block(&mut tracker, wake), [alone(LocalReason::Alone)]);
+    assert_eq!(block(&mut tracker, wake), [local(LocalReason::Alone)]);
 
     let later = wake.after(2_000_000);
     let commands = block(&mut tracker, later);
@@ -506,15 +507,15 @@ fn stopped_worker_is_readmitted_after_a_successful_probe() {
         panic!("{commands:?}")
     };
     assert!((1..=64).contains(&probe.work.transaction_count()));
-    // It does not answer: it is asked again, and the block does not wait.
-    assert_eq!(block(&mut tracker, later.after(1_000)), [alone(LocalReason::Alone)]);
-    let again = block(&mut tracker, later.after(1_000_000));
-    let [Send { to: 2, unit: again }, RunAlone { .. }] = &again[..] else { panic!("{again:?}") };
-    assert_ne!(again.id, probe.id);
+    // The member does not respond: it is probed again, and the block does not wait.
+    assert_eq!(block(&mut tracker, later.after(1_000)), [local(LocalReason::Alone)]);
+    let retry = block(&mut tracker, later.after(1_000_000));
+    let [Send { to: 2, unit: retry }, RunAlone { .. }] = &retry[..] else { panic!("{retry:?}") };
+    assert_ne!(retry.id, probe.id);
     assert!(probe.id.job.is_probe() && !units[&2].id.job.is_probe());
-    // Nothing is kept of what it answers, but it is back.
+    // The probe's result is discarded, but the member is readmitted.
     let now = later.after(1_001_900);
-    assert_eq!(tracker.step(now, answer(again, 2, b"x")), []);
+    assert_eq!(tracker.step(now, answer(retry, 2, b"x")), []);
     let (units, _) = open(&mut tracker, now);
     assert_eq!(units.keys().copied().collect::<Vec<_>>(), [2]);
     assert_eq!(units_counted(&tracker, "probed"), 2);
@@ -547,27 +548,27 @@ fn very_slow_worker_delays_the_leader_only_once() {
     let (units, wake) = open(&mut tracker, Micros(0));
     tracker.step(Micros(1_000), answer(&units[&2], 2, b"x"));
     let commands = tracker.step(wake, JobEvent::Timer);
-    let [Send { to: 2, unit: again }, ..] = &commands[..] else { panic!("{commands:?}") };
-    assert!(closes(&tracker.step(wake, answer(again, 2, b"y"))));
-    // Every answer takes twenty times as long as it should; blocks are built for two minutes.
+    let [Send { to: 2, unit: retry }, ..] = &commands[..] else { panic!("{commands:?}") };
+    assert!(closes(&tracker.step(wake, answer(retry, 2, b"y"))));
+    // Every response takes twenty times as long as it should; blocks are built for two minutes.
     let slow = |unit: &Unit, cost_us: u64| {
         let echo = unit.id;
         let run_us = 20 * cost_us;
         UnitAnswer { echo, executor: 3, run_us, result: Bytes::from_static(b"y") }
     };
     let cost_us = tracker.planner.cost_ns(&work(4, 9, 1).transactions[0]) / 1000;
-    let cost_of = |unit: &Unit| unit.work.transaction_count() as u64 * cost_us;
-    let late = slow(&units[&3], cost_of(&units[&3]));
+    let unit_cost_us = |unit: &Unit| unit.work.transaction_count() as u64 * cost_us;
+    let late = slow(&units[&3], unit_cost_us(&units[&3]));
     tracker.step(wake.after(late.run_us), JobEvent::Answered(late));
     for second in 4..120 {
         let now = Micros(second * 1_000_000);
         for command in tracker.begin(now, work(4, 9, 600)) {
             let Send { to, unit } = command else { continue };
-            let answer = match to {
+            let event = match to {
                 2 => answer(&unit, 2, b"x"),
-                _ => JobEvent::Answered(slow(&unit, cost_of(&unit))),
+                _ => JobEvent::Answered(slow(&unit, unit_cost_us(&unit))),
             };
-            tracker.step(now.after(300_000), answer);
+            tracker.step(now.after(300_000), event);
         }
     }
     assert_eq!(units_counted(&tracker, "hedged"), 1);
@@ -600,8 +601,8 @@ fn benchmark_mode_waits_for_a_slow_worker_in_every_block() {
         assert!(!slow.is_empty(), "block {second} leaves the member out");
         for Unit { id: echo, .. } in slow {
             let result = Bytes::from_static(b"y");
-            let answer = UnitAnswer { echo, executor: 3, run_us: 899_000, result };
-            assert_eq!(keeps(&tracker.step(end, JobEvent::Answered(answer))), [echo.share]);
+            let response = UnitAnswer { echo, executor: 3, run_us: 899_000, result };
+            assert_eq!(keeps(&tracker.step(end, JobEvent::Answered(response))), [echo.share]);
         }
     }
 }

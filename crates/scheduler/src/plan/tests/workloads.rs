@@ -125,15 +125,15 @@ fn check(plan: &Plan, block: &[Transaction], map: &PartitionMap) -> Vec<Option<u
 struct Chain {
     planner: Planner,
     workers: Vec<Worker>,
-    options: (Distribution, usize),
+    distribution: Distribution,
+    threads: usize,
     height: u64,
 }
 
 impl Chain {
     fn new(members: u64, distribution: Distribution, threads: usize) -> Self {
         let workers = workers(members, 500_000);
-        let options = (distribution, threads);
-        Self { planner: Planner::default(), workers, options, height: 0 }
+        Self { planner: Planner::default(), workers, distribution, threads, height: 0 }
     }
 
     /// Runs blocks. Returns the stale calls, and those of the busiest member or thread plus the
@@ -148,11 +148,10 @@ impl Chain {
     fn run_block(&mut self, workload: Workload) -> (usize, usize) {
         self.height += 1;
         let (block, slots) = generate(workload, self.height);
-        let is_binding = self.options.0 == Distribution::Always;
-        let mode =
-            (if is_binding { PlanMode::Binding } else { PlanMode::IfFaster }, self.options.1);
-        let planned = plan(&self.planner, &block, &self.workers, mode);
-        assert_eq!(planned, plan(&self.planner, &block, &self.workers, mode));
+        let is_by_partition = self.distribution == Distribution::Always;
+        let mode = if is_by_partition { PlanMode::Binding } else { PlanMode::IfFaster };
+        let planned = plan(&self.planner, &block, &self.workers, mode, self.threads);
+        assert_eq!(planned, plan(&self.planner, &block, &self.workers, mode, self.threads));
         let gas_used = (0..CALL_COUNT).map(|index| (index, HEAVY_GAS)).collect();
         let mut feedback = BlockFeedback { gas_used, ..BlockFeedback::default() };
         for (index, (tx, slots)) in block.iter().zip(&slots).enumerate() {
@@ -160,18 +159,18 @@ impl Chain {
             feedback.writes.extend(slots.iter().map(|it| (index, CONTRACT, Some(U256::from(*it)))));
         }
         let (is_kept, busiest) = if let Ok(plan) = planned {
-            assert!(!is_binding || plan.groups.iter().flatten().all(|it| it.anchor.is_some()));
+            assert!(!is_by_partition || plan.groups.iter().flatten().all(|it| it.anchor.is_some()));
             let is_kept = validate(&slots, &check(&plan, &block, &map_of(&self.workers)));
             feedback.outcomes = is_kept.iter().copied().enumerate().collect();
             (is_kept, self.workers.iter().map(|worker| count_on(&plan, worker.node)).max())
         } else {
-            let mut local = self.planner.plan_local(&block, self.options.0, self.options.1);
+            let mut local = self.planner.plan_local(&block, self.distribution, self.threads);
             if !local.record_writes {
                 feedback.writes.clear();
             }
             local.threads.resize(CALL_COUNT, Some(0));
             let count = |thread| local.threads.iter().filter(|it| **it == Some(thread)).count();
-            (validate(&slots, &local.threads), (0..self.options.1).map(count).max())
+            (validate(&slots, &local.threads), (0..self.threads).map(count).max())
         };
         self.planner.learn(&block, &feedback);
         (is_kept.iter().filter(|is_kept| !**is_kept).count(), busiest.unwrap())

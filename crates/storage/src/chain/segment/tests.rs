@@ -16,14 +16,15 @@ use blockraft_primitives::{SealedBlock, StateDiff, encode_transactions};
 /// `log_bytes`, if that is given.
 fn block(count: u64, account_count: u64, log_bytes: Option<usize>) -> Values {
     let word = |seed: u64| keccak256(seed.to_be_bytes());
-    let account = |at: u64| Address::from_word(word(at % account_count));
+    let account = |index: u64| Address::from_word(word(index % account_count));
     let mut transactions = Vec::new();
     let mut receipts = Vec::new();
-    for at in 0..count {
-        let from = account(at);
-        let to = account(at * at / 7);
-        let tx = TxEip1559 { nonce: at / account_count, to: to.into(), ..TxEip1559::default() };
-        let signature = Signature::from_scalars_and_parity(word(!at), word(!at / 2 - at), false);
+    for index in 0..count {
+        let from = account(index);
+        let to = account(index * index / 7);
+        let tx = TxEip1559 { nonce: index / account_count, to: to.into(), ..TxEip1559::default() };
+        let signature =
+            Signature::from_scalars_and_parity(word(!index), word(!index / 2 - index), false);
         transactions
             .push(Arc::new(Recovered::new_unchecked(tx.into_signed(signature).into(), from)));
         let topics = vec![B256::repeat_byte(1), from.into_word(), to.into_word()];
@@ -31,7 +32,7 @@ fn block(count: u64, account_count: u64, log_bytes: Option<usize>) -> Values {
             log_bytes.map(|bytes| Log::new_unchecked(account(0), topics, vec![0; bytes].into()));
         receipts.push(Receipt {
             status: true.into(),
-            cumulative_gas_used: 21_000 * (at + 1),
+            cumulative_gas_used: 21_000 * (index + 1),
             logs: Vec::from_iter(log),
         });
     }
@@ -91,11 +92,11 @@ fn corruption_of_any_byte_of_a_block_stored_in_chunks_is_detected() {
     let dir = tempfile::tempdir().unwrap();
     let values = block(3, 2, Some(50_000));
     let file = write(&values);
-    for at in 0..file.len() {
+    for index in 0..file.len() {
         let mut damaged = file.clone();
-        damaged[at] ^= 1;
+        damaged[index] ^= 1;
         let reader = open(dir.path(), &damaged);
-        assert!(reader.verify(1).is_err() && reader.values(1, 7).is_err(), "byte {at}");
+        assert!(reader.verify(1).is_err() && reader.values(1, 7).is_err(), "byte {index}");
     }
 }
 

@@ -21,12 +21,12 @@ use alloy_primitives::{Address, B256, U256};
 use blockraft_primitives::{AccountChange, AccountDiff, SlotChange, StateDiff, StateError};
 use std::{borrow::Cow, ops::RangeInclusive};
 
-/// Keys whose pages are requested at once.
+/// The maximum number of keys whose pages are prefetched in one batch.
 const PREFETCHED_KEYS_MAX: usize = 16_384;
-/// Fewer keys are looked up without a request for their pages.
+/// The minimum number of keys in a batch for which pages are prefetched.
 const PREFETCHED_KEYS_MIN: usize = 256;
 
-/// Selects the values in a [`BlockDiff`].
+/// Selects whether a [`BlockDiff`] holds the values after or before its block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Direction {
     /// The values after the block.
@@ -35,15 +35,16 @@ pub(crate) enum Direction {
     Reverse,
 }
 
-/// The changes of one block, without codes.
+/// The state changes of one block, without contract code.
 #[derive(Debug, Default)]
 pub(crate) struct BlockDiff {
     pub(crate) diff: StateDiff,
-    /// The accounts that have another code after the block, with its hash. Empty in a reverse diff.
+    /// The accounts whose code the block changed, each with its new code hash. Empty in a reverse
+    /// diff.
     pub(crate) new_codes: Vec<(Address, B256)>,
 }
 
-/// A key that a block changed.
+/// An account or storage slot that a block changed.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ChangedKey {
     pub(super) block: u64,
@@ -55,7 +56,8 @@ pub(super) struct ChangedKey {
 }
 
 impl ChangedKey {
-    pub(super) fn new(block: u64, (account, slot): Key) -> Self {
+    pub(super) fn new(block: u64, key: Key) -> Self {
+        let (account, slot) = key;
         let bytes = slot_key(&account, &slot.unwrap_or_default());
         Self { block, bytes, is_slot: slot.is_some(), place: (0, 0) }
     }
@@ -94,7 +96,8 @@ pub(super) fn join_flat(
     let mut accounts = tx.cursor(ACCOUNTS)?;
     let mut storage = tx.cursor(STORAGE)?;
     for order in order.chunks(PREFETCHED_KEYS_MAX) {
-        let keys: Vec<ChangedKey> = order.iter().map(|at| keys[*at as u32 as usize]).collect();
+        let keys: Vec<ChangedKey> =
+            order.iter().map(|entry| keys[*entry as u32 as usize]).collect();
         if keys.len() >= PREFETCHED_KEYS_MIN {
             for (table, is_slot) in [(ACCOUNTS, false), (STORAGE, true)] {
                 let keys = keys.iter().filter(|key| key.is_slot == is_slot);
@@ -110,8 +113,8 @@ pub(super) fn join_flat(
     Ok(())
 }
 
-/// Returns the diffs of the first of `blocks`, which must be persisted and not empty. Stops after
-/// the block with which it has `key_count` keys.
+/// Returns the state diffs of a prefix of `blocks`. The range must be persisted and not empty.
+/// Reading stops after the block that brings the total to `key_count` keys.
 pub(crate) fn read_diffs(
     shards: &[Shard],
     blocks: RangeInclusive<u64>,
@@ -175,8 +178,11 @@ impl DiffReader<'_> {
             let mut records = Records::checked(block, chunk)?;
             while let Some(PreviousValue { key: (hashed, slot), value, .. }) = records.next()? {
                 if last.replace(hashed) != Some(hashed) {
-                    let place = (diff.accounts.len() as u32, 0);
-                    self.keys.push(ChangedKey { place, ..ChangedKey::new(block, (hashed, None)) });
+                    let diff_indices = (diff.accounts.len() as u32, 0);
+                    self.keys.push(ChangedKey {
+                        place: diff_indices,
+                        ..ChangedKey::new(block, (hashed, None))
+                    });
                     diff.accounts.push(AccountDiff {
                         address: Address::ZERO,
                         change: AccountChange::Unchanged,
@@ -187,8 +193,11 @@ impl DiffReader<'_> {
                 let index = diff.accounts.len() - 1;
                 let account = &mut diff.accounts[index];
                 if slot.is_some() {
-                    let place = (index as u32, account.storage.len() as u32);
-                    self.keys.push(ChangedKey { place, ..ChangedKey::new(block, (hashed, slot)) });
+                    let diff_indices = (index as u32, account.storage.len() as u32);
+                    self.keys.push(ChangedKey {
+                        place: diff_indices,
+                        ..ChangedKey::new(block, (hashed, slot))
+                    });
                     let value = decode_previous_slot(value)?;
                     account.storage.push(SlotChange { slot: U256::ZERO, value });
                 } else {
@@ -229,10 +238,11 @@ impl BlockDiff {
             (Some(after), AccountChange::Deleted) => (after, None),
             (Some(after), AccountChange::Set(before)) => (after, Some(before.code_hash)),
         };
-        let now = after.account(&hashed, flat.value, flat.history_index)?;
-        account.change = now.map_or(AccountChange::Deleted, AccountChange::Set);
-        let deployed = now.filter(|now| now.has_code() && Some(now.code_hash) != code_before);
-        self.new_codes.extend(deployed.map(|now| (flat.name, now.code_hash)));
+        let updated = after.account(&hashed, flat.value, flat.history_index)?;
+        account.change = updated.map_or(AccountChange::Deleted, AccountChange::Set);
+        let deployed =
+            updated.filter(|updated| updated.has_code() && Some(updated.code_hash) != code_before);
+        self.new_codes.extend(deployed.map(|updated| (flat.name, updated.code_hash)));
         Ok(())
     }
 }

@@ -31,15 +31,15 @@ impl<'tx> History<'tx> {
         Ok(Self { diffs: DiffCursor::new(tx)?, number })
     }
 
-    /// The earlier value of a flat record; `now` is its present value, `history_index` its history
-    /// index.
+    /// Returns an account as it was after the reader's block. `current` and `history_index` come
+    /// from the account's flat record.
     pub(super) fn account(
         &mut self,
         hashed: &B256,
-        now: Option<Account>,
+        current: Option<Account>,
         history_index: &[u8],
     ) -> Result<Option<Account>, StorageError> {
-        self.read(&(*hashed, None), now, history_index, decode_previous_account)
+        self.read(&(*hashed, None), current, history_index, decode_previous_account)
     }
 
     /// Returns the earlier value of a slot, like [`Self::account`] for an account.
@@ -47,20 +47,20 @@ impl<'tx> History<'tx> {
         &mut self,
         account: &B256,
         slot: &B256,
-        now: U256,
+        current: U256,
         history_index: &[u8],
     ) -> Result<U256, StorageError> {
-        self.read(&(*account, Some(*slot)), now, history_index, decode_previous_slot)
+        self.read(&(*account, Some(*slot)), current, history_index, decode_previous_slot)
     }
 
     fn read<T>(
         &mut self,
         key: &Key,
-        now: T,
+        current: T,
         history_index: &[u8],
         decode: impl Fn(&[u8]) -> Result<T, StorageError>,
     ) -> Result<T, StorageError> {
-        self.next_change(key, history_index)?.map_or(Ok(now), |(_, value)| decode(value))
+        self.next_change(key, history_index)?.map_or(Ok(current), |(_, value)| decode(value))
     }
 
     /// Returns the block of a key's first change after the reader's block, and the key's value
@@ -70,13 +70,13 @@ impl<'tx> History<'tx> {
         key: &Key,
         history_index: &[u8],
     ) -> Result<Option<(u64, &'tx [u8])>, StorageError> {
-        let Some(mut lead) = first_after(history_index, self.number)? else { return Ok(None) };
+        let Some(mut pointer) = first_after(history_index, self.number)? else { return Ok(None) };
         loop {
-            let previous = self.diffs.find(lead.block, key)?;
-            if lead.below == 0 {
-                return Ok(Some((lead.block, previous.value)));
+            let previous = self.diffs.find(pointer.block, key)?;
+            if pointer.below == 0 {
+                return Ok(Some((pointer.block, previous.value)));
             }
-            lead = narrow(lead, previous.carried, self.number)?;
+            pointer = narrow(pointer, previous.carried, self.number)?;
         }
     }
 
@@ -89,7 +89,8 @@ impl<'tx> History<'tx> {
 /// Unwinds the blocks above `to`, which must not be below `oldest`.
 pub(super) fn unwind(
     tx: &WriteTx<'_>,
-    (head, to): (u64, u64),
+    head: u64,
+    to: u64,
     oldest: u64,
 ) -> Result<(), StorageError> {
     let mut diffs = tx.cursor(REVERSE_DIFFS)?;
@@ -149,12 +150,12 @@ fn unwind_slot(
     let stored = table.get(&key)?.ok_or_else(|| missing_history_error(number, &account))?;
     let flat = decode_slot(&stored)?;
     let history_index = history_index_before(flat.history_index, number, previous, oldest)?;
-    let held = decode_previous_slot(previous.value)?;
-    if held.is_zero() && history_index.newest().is_none() {
+    let previous_value = decode_previous_slot(previous.value)?;
+    if previous_value.is_zero() && history_index.newest().is_none() {
         return table.delete_here();
     }
     let mut value = Vec::new();
-    encode_slot(flat.name, held, &mut value);
+    encode_slot(flat.name, previous_value, &mut value);
     history_index.write(&mut value);
     table.put_here(&key, &value)
 }
@@ -209,7 +210,7 @@ pub(super) fn prune(tx: &WriteTx<'_>, to: u64) -> Result<(), StorageError> {
     Ok(())
 }
 
-/// Deletes a flat record that is a tombstone since a block.
+/// Deletes a flat record if it is a tombstone and has not changed after block `number`.
 fn drop_tombstone(
     table: &mut TableCursor<'_, Rw>,
     key: &[u8],
@@ -218,7 +219,7 @@ fn drop_tombstone(
 ) -> Result<(), StorageError> {
     let Some(bytes) = table.get(key)? else { return Ok(()) };
     let (is_tombstone, history_index) = decode(&bytes)?;
-    // Of all changes, the newest is the only one that may be the last.
+    // A tombstone with a later change is still needed by the remaining history.
     if is_tombstone && first_after(history_index, number)?.is_none() {
         table.delete_here()?;
     }

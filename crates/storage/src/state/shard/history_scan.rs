@@ -5,10 +5,9 @@
 //! wrong.
 
 use super::{
-    Shard,
+    DAMAGE_LISTED_MAX, Shard,
     diffs::{ChangedKey, Lookup, join_flat},
     history::History,
-    scan::DAMAGE_LISTED_MAX,
 };
 use crate::{
     Damage, Prefetcher, StorageError,
@@ -26,7 +25,7 @@ use crate::{
 use alloy_primitives::B256;
 use signet_libmdbx::Ro;
 
-/// Keys that are joined with the flat state at once, at about 100 bytes each.
+/// The number of keys that are joined with the flat state in one batch, at about 100 bytes each.
 const BATCH_KEYS: usize = if cfg!(test) { 100 } else { 1 << 19 };
 
 const OUTSIDE: &str = "the block lies outside of the history";
@@ -79,13 +78,14 @@ fn for_each(tx: &ReadTx<'_>, table: Table, visit: &mut Visitor<'_>) -> Result<()
     Ok(())
 }
 
+/// The state of an integrity check of one shard's history.
 struct HistoryScan<'a, 'tx> {
     tx: &'tx ReadTx<'tx>,
     shard: usize,
     /// The oldest block whose state can be read.
     oldest: u64,
     head: u64,
-    /// Looks up chunks as a reader of the history does.
+    /// A cursor that looks up chunks by key, as a reader of the history does.
     chunks: TableCursor<'tx, Ro>,
     history: History<'tx>,
     history_index: HistoryIndex,
@@ -170,13 +170,13 @@ impl HistoryScan<'_, '_> {
     }
 
     /// Checks the history indexes, and that the reverse diffs hold the last change of each. No key
-    /// is twice in a block's diff, so equal counts prove that none is missing.
+    /// occurs twice in a block's diff, so equal counts prove that none is missing.
     fn check_flat_records(&mut self) -> Result<(), StorageError> {
-        let mut changed = 0;
+        let mut changed_count = 0;
         for table in [ACCOUNTS, STORAGE] {
             for_each(self.tx, table, &mut |key, value| {
                 match self.last_change(key, value) {
-                    Ok(block) => changed += u64::from(block.is_some()),
+                    Ok(block) => changed_count += u64::from(block.is_some()),
                     Err(problem) => {
                         self.damage.push(Damage::at_key(self.shard, table.name, key, problem));
                     }
@@ -184,7 +184,7 @@ impl HistoryScan<'_, '_> {
                 Ok(())
             })?;
         }
-        if changed == self.last_changes {
+        if changed_count == self.last_changes {
             return Ok(());
         }
         [ACCOUNTS, STORAGE].into_iter().try_for_each(|table| {

@@ -1,7 +1,7 @@
-//! Checks of a shard that may be damaged: every record against its key, the history indexes against
+//! Integrity checks of a state shard: every record against its key, the history indexes against
 //! the reverse diffs, and one shard against another.
 
-use super::{Shard, history_scan::scan_history};
+use super::{DAMAGE_LISTED_MAX, Shard, history_scan::scan_history};
 use crate::{
     Damage, Prefetcher, StorageError,
     mdbx::{
@@ -16,27 +16,24 @@ use blockraft_keccak::hash_short;
 use blockraft_primitives::Account;
 use std::{borrow::Cow, cmp::Ordering, ops::AddAssign};
 
-/// Damage of one kind beyond this is counted, not listed.
-pub(super) const DAMAGE_LISTED_MAX: usize = 64;
-
-/// Slots that a visitor gets at once.
+/// The maximum number of slots that a visitor gets in one call.
 const VISITED_SLOTS_MAX: usize = 4096;
 
-/// Records whose addresses or slots are hashed together.
+/// The number of records whose addresses or slots are hashed in one batch.
 const HASHED_RECORDS: usize = 64;
 
-/// The callback of [`Shard::scan_partition`] for each intact account with its slots. Many slots
-/// come in several calls.
+/// The callback of [`Shard::scan_partition`] for each intact account with its slots. An account
+/// with many slots is visited in several calls.
 pub(crate) type ScanVisitor<'f> = dyn FnMut(B256, Account, Vec<(B256, U256)>) + 'f;
 
-/// Records of the flat tables that were seen.
+/// The numbers of flat state records that a scan has seen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ScanCounts {
-    /// Accounts.
+    /// The number of account records, excluding tombstones.
     pub accounts: usize,
-    /// Slots.
+    /// The number of storage slot records, excluding tombstones.
     pub slots: usize,
-    /// Tombstones of accounts and of slots, which the history needs.
+    /// The numbers of account tombstones and of slot tombstones, which only the history needs.
     pub removed: (usize, usize),
 }
 
@@ -50,8 +47,8 @@ impl AddAssign for ScanCounts {
 }
 
 impl Shard {
-    /// Reads one partition of the flat state: keys in order, values that decode and belong to their
-    /// keys. `visit` gets the accounts of which that holds.
+    /// Verifies one partition of the flat state: its keys must be in order, and its values must
+    /// decode and match their keys. `visit` gets the intact accounts.
     pub(crate) fn scan_partition(
         &self,
         partition: u8,
@@ -61,8 +58,8 @@ impl Shard {
     ) -> ScanCounts {
         let mut scanned = ScanCounts::default();
         if let Err(error) = self.try_scan(partition, prefetcher, visit, damage, &mut scanned) {
-            let place = Damage { partition: Some(partition), ..Damage::default() };
-            damage.push(Damage { shard: Some(self.index), problem: error.to_string(), ..place });
+            let location = Damage { partition: Some(partition), ..Damage::default() };
+            damage.push(Damage { shard: Some(self.index), problem: error.to_string(), ..location });
         }
         scanned
     }
@@ -84,14 +81,14 @@ impl Shard {
             let hashed = account.map(|(hashed, _)| hashed);
             let mut found = Vec::new();
             while let Some(next) = slot.take() {
-                if next.is_some_and(|(of, ..)| hashed.is_some_and(|hashed| of > hashed)) {
+                if next.is_some_and(|(owner, ..)| hashed.is_some_and(|hashed| owner > hashed)) {
                     slot = Some(next);
                     break;
                 }
                 scanned.count_slot(&next);
-                let of_account =
-                    next.filter(|(of, _, value)| Some(*of) == hashed && !value.is_zero());
-                found.extend(of_account.map(|(_, slot, value)| (slot, value)));
+                let live_slot =
+                    next.filter(|(owner, _, value)| Some(*owner) == hashed && !value.is_zero());
+                found.extend(live_slot.map(|(_, slot, value)| (slot, value)));
                 if found.len() == VISITED_SLOTS_MAX {
                     let full = std::mem::take(&mut found);
                     if let Some((hashed, Some(account))) = account {
@@ -118,9 +115,10 @@ impl Shard {
 
     fn account(
         &self,
-        ((key, value), name_hash): &HashedRecord<'_>,
+        record: &HashedRecord<'_>,
         damage: &mut Vec<Damage>,
     ) -> Option<(B256, Option<Account>)> {
+        let ((key, value), preimage_hash) = record;
         let mut report_damage = |problem: String| {
             damage.push(Damage::at_key(self.index, ACCOUNTS.name, key, problem));
             None
@@ -129,7 +127,7 @@ impl Shard {
             return report_damage("the key has a wrong length".to_owned());
         };
         match decode_account(value) {
-            Ok(flat) if *name_hash != hashed => report_damage(format!(
+            Ok(flat) if *preimage_hash != hashed => report_damage(format!(
                 "the key is not the hash of the address {} beside it",
                 flat.name
             )),
@@ -141,11 +139,8 @@ impl Shard {
         }
     }
 
-    fn slot(
-        &self,
-        ((key, value), name_hash): &HashedRecord<'_>,
-        damage: &mut Vec<Damage>,
-    ) -> ScannedSlot {
+    fn slot(&self, record: &HashedRecord<'_>, damage: &mut Vec<Damage>) -> ScannedSlot {
+        let ((key, value), preimage_hash) = record;
         let mut report_damage = |problem: String| {
             damage.push(Damage::at_key(self.index, STORAGE.name, key, problem));
             None
@@ -155,7 +150,7 @@ impl Shard {
         }
         let hashed = B256::from_slice(&key[32..]);
         match decode_slot(value) {
-            Ok(flat) if *name_hash != hashed => report_damage(format!(
+            Ok(flat) if *preimage_hash != hashed => report_damage(format!(
                 "the key is not the hash of the slot {:#x} beside it",
                 flat.name
             )),
@@ -202,7 +197,8 @@ impl Shard {
     }
 
     fn scan_codes(&self, damage: &mut Vec<Damage>) -> Result<(), StorageError> {
-        let (tx, prefetcher) = (self.env.read()?, Prefetcher::bulk());
+        let tx = self.env.read()?;
+        let prefetcher = Prefetcher::bulk();
         let mut codes = Scan::new(&tx, CODES, Some(&prefetcher))?;
         let mut next = codes.first()?;
         while let Some((key, code)) = next {
@@ -215,11 +211,11 @@ impl Shard {
         Ok(())
     }
 
-    /// The differences between this shard's flat state and that of `right`.
-    pub(crate) fn compare(&self, right: &Self) -> Vec<Damage> {
+    /// Reports the differences between this shard's flat state and that of `reference` as damage.
+    pub(crate) fn compare(&self, reference: &Self) -> Vec<Damage> {
         let mut damage = Vec::new();
         for table in [ACCOUNTS, STORAGE, CODES] {
-            if let Err(error) = self.compare_table(right, table, &mut damage) {
+            if let Err(error) = self.compare_table(reference, table, &mut damage) {
                 damage.push(Damage::error(self.index, table.name, &error));
             }
         }
@@ -228,16 +224,17 @@ impl Shard {
 
     fn compare_table(
         &self,
-        right: &Self,
+        reference: &Self,
         table: Table,
         damage: &mut Vec<Damage>,
     ) -> Result<(), StorageError> {
-        let (here, there) = (self.env.read()?, right.env.read()?);
+        let tx = self.env.read()?;
+        let reference_tx = reference.env.read()?;
         let prefetcher = Prefetcher::bulk();
-        let mut here = LiveRecords::new(&here, table, &prefetcher)?;
-        let mut there = LiveRecords::new(&there, table, &prefetcher)?;
-        let mut got = here.next()?;
-        let mut expected = there.next()?;
+        let mut records = LiveRecords::new(&tx, table, &prefetcher)?;
+        let mut reference_records = LiveRecords::new(&reference_tx, table, &prefetcher)?;
+        let mut got = records.next()?;
+        let mut expected = reference_records.next()?;
         while damage.len() < DAMAGE_LISTED_MAX {
             let order = match (&got, &expected) {
                 (None, None) => break,
@@ -251,14 +248,14 @@ impl Shard {
                 Ordering::Equal if got == expected => None,
                 Ordering::Equal => Some("the value is not the one that the chain gives"),
             };
-            let at = if order == Ordering::Greater { &expected } else { &got };
-            let at = at.as_ref().map_or(&[][..], |(key, _)| key);
-            damage.extend(problem.map(|p| Damage::at_key(self.index, table.name, at, p)));
+            let damaged_key = if order == Ordering::Greater { &expected } else { &got };
+            let damaged_key = damaged_key.as_ref().map_or(&[][..], |(key, _)| key);
+            damage.extend(problem.map(|p| Damage::at_key(self.index, table.name, damaged_key, p)));
             if order != Ordering::Greater {
-                got = here.next()?;
+                got = records.next()?;
             }
             if order != Ordering::Less {
-                expected = there.next()?;
+                expected = reference_records.next()?;
             }
         }
         Ok(())
@@ -270,14 +267,18 @@ type ScannedSlot = Option<(B256, B256, U256)>;
 
 impl ScanCounts {
     fn count_slot(&mut self, slot: &ScannedSlot) {
-        let removed = slot.is_some_and(|(.., value)| value.is_zero());
-        *(if removed { &mut self.removed.1 } else { &mut self.slots }) += 1;
+        let is_tombstone = slot.is_some_and(|(.., value)| value.is_zero());
+        if is_tombstone {
+            self.removed.1 += 1;
+        } else {
+            self.slots += 1;
+        }
     }
 }
 
 type KeyAndValue = (Vec<u8>, Vec<u8>);
 
-/// The records of a table without what only the history needs: tombstones and history indexes.
+/// A cursor over a state table that skips tombstones and strips history indexes.
 struct LiveRecords<'tx> {
     cursor: Scan<'tx>,
     table: Table,
@@ -298,7 +299,7 @@ impl<'tx> LiveRecords<'tx> {
             let next = if self.begun { self.cursor.next()? } else { self.cursor.first()? };
             self.begun = true;
             let Some((key, value)) = next else { return Ok(None) };
-            let (removed, history_index) = match self.table {
+            let (is_tombstone, history_index) = match self.table {
                 ACCOUNTS => {
                     decode_account(&value).map(|flat| (flat.value.is_none(), flat.history_index))
                 }
@@ -307,9 +308,9 @@ impl<'tx> LiveRecords<'tx> {
                 }
                 _ => Ok((false, &[][..])),
             }
-            // A record that cannot be read is as good as any other one: it differs.
+            // An undecodable record is returned unchanged, so the comparison reports it.
             .unwrap_or_default();
-            if !removed {
+            if !is_tombstone {
                 return Ok(Some((
                     key.to_vec(),
                     value[..value.len() - history_index.len()].to_vec(),
@@ -323,7 +324,8 @@ impl<'tx> LiveRecords<'tx> {
 /// value does not decode.
 type HashedRecord<'tx> = (Record<'tx>, B256);
 
-/// A walk over one partition of a table that reports keys out of order and leaves them out.
+/// A cursor over one partition of a table. It reports keys that are out of order as damage, and
+/// skips them.
 struct Walk<'tx> {
     cursor: Scan<'tx>,
     table: Table,
@@ -357,15 +359,15 @@ impl<'tx> Walk<'tx> {
             while self.hashed.len() < HASHED_RECORDS
                 && let Some(record) = self.next_in_order(damage)?
             {
-                let name = if is_slot {
+                let preimage = if is_slot {
                     decode_slot(&record.1).ok().map(|flat| flat.name.into())
                 } else {
                     record.1.get(..20).map(B256::left_padding_from)
                 };
-                self.hashed.push(((record, B256::ZERO), name.unwrap_or_default()));
+                self.hashed.push(((record, B256::ZERO), preimage.unwrap_or_default()));
             }
             let start = if is_slot { 0 } else { 12 };
-            hash_short(&mut self.hashed, |((_, hash), name)| (&name[start..], hash));
+            hash_short(&mut self.hashed, |((_, hash), preimage)| (&preimage[start..], hash));
             self.hashed.reverse();
         }
         Ok(self.hashed.pop().map(|(record, _)| record))
@@ -379,12 +381,13 @@ impl<'tx> Walk<'tx> {
             let Some((key, value)) = self.next.take() else { return Ok(None) };
             let in_order = self.last.as_ref().is_none_or(|last| last[..] < key[..]);
             if in_order && key.first() != Some(&self.partition) {
-                // A key that strayed looks like the end; what follows a real end lies behind it.
-                let behind = self.cursor.next()?;
-                if behind.as_ref().is_none_or(|(behind, _)| behind[..] > key[..]) {
+                // A corrupt key can look like the end of the partition. At the real end, the
+                // following key is higher still.
+                let following = self.cursor.next()?;
+                if following.as_ref().is_none_or(|(following, _)| following[..] > key[..]) {
                     return Ok(None);
                 }
-                self.next = behind;
+                self.next = following;
             } else {
                 self.next = self.cursor.next()?;
                 if in_order {

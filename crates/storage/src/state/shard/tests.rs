@@ -18,7 +18,8 @@ use blockraft_primitives::{
 };
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 
-/// Enough for the history indexes of busy keys to spill into the reverse diffs.
+/// The number of blocks. It is enough for the history indexes of busy keys to spill into the
+/// reverse diffs.
 const HEAD: u64 = 80;
 const SLOTS: u64 = 60;
 
@@ -153,9 +154,10 @@ fn historical_range_reads_match_point_lookups() {
             let mut next = Some((B256::ZERO, B256::ZERO));
             while let Some(from) = next {
                 let mut range = StateDiff::default();
-                let mut room = size;
+                let mut key_budget = size;
                 let accounts = &mut range.accounts;
-                next = shard.state_range(block, from, &mut room, &prefetcher, accounts).unwrap();
+                next =
+                    shard.state_range(block, from, &mut key_budget, &prefetcher, accounts).unwrap();
                 assert!(range.key_count() <= size + 1);
                 walked.apply(&range);
             }
@@ -172,7 +174,7 @@ fn historical_range_reads_match_point_lookups() {
     }
 }
 
-/// Returns the record that replaces one, if any.
+/// Corrupts a record's key and value, or returns `None` to delete the record.
 type Corruption = fn(Vec<u8>, Vec<u8>) -> Option<(Vec<u8>, Vec<u8>)>;
 
 #[test]

@@ -17,22 +17,23 @@ use blockraft_primitives::StateError;
 use signet_libmdbx::{Rw, TransactionKind};
 use std::collections::BTreeSet;
 
-/// The first byte of a stale row's key. Those of records are nibbles.
+/// The first byte of a stale row's key. The keys of trie records consist of nibbles, so they are
+/// lower.
 const STALE: u8 = 0xfe;
 /// The first byte of a marker's key.
 const MARKER: u8 = 0xff;
-/// A byte above every nibble.
+/// A byte above every nibble, which bounds the paths that start with a prefix.
 const PATH_END: u8 = 0x10;
 
 /// Maximum number of changes that a search for stale keys reads per key that it may keep. Hot keys
 /// recur in every block.
 const CHANGES_PER_KEY_MAX: usize = 16;
 
-/// The new content of the trie's table below a path.
+/// A write that replaces the stored trie records below a path prefix.
 #[derive(Clone, Debug)]
 pub struct TrieWrite {
-    /// All records whose path starts with this are replaced. One nibble a byte; the first two are
-    /// the partition.
+    /// The path prefix below which all records are replaced. Each byte holds one nibble, and the
+    /// first two give the partition.
     pub prefix: Vec<u8>,
     /// The new records, sorted by path. `None` keeps the existing records that start with that
     /// path.
@@ -47,35 +48,36 @@ pub struct TrieWrite {
 pub enum TrieWriteKind {
     /// More writes follow; the partition has no marker until the last.
     Partial,
-    /// The last write of a partition that was brought to a block.
+    /// The last write of a partition whose records were updated to the given block.
     Updated(u64, B256),
     /// The last write of a partition of which every record was replaced. Its checksum is
     /// recomputed.
     Rebuilt(u64, B256),
-    /// Changes on top of the marker's block, or of an earlier one. Refused if there is no marker,
-    /// or a later one.
+    /// Incremental changes on top of the marker's block or of an earlier one. The write is refused
+    /// if the partition has no marker, or one above the given block.
     Flushed(u64, B256),
 }
 
-/// The keys that differ between the trie's table and a block, by partition; `None` for a partition
-/// whose records are of no use. A key is a hashed address, alone or with a hashed slot.
+/// For each partition, the state keys that differ between the stored trie records and a block;
+/// `None` for a partition whose records are unusable. A key is a hashed address, optionally with a
+/// hashed slot.
 pub type StaleKeys = Vec<Option<BTreeSet<(B256, Option<B256>)>>>;
 
-/// The path and the value of a record.
+/// The path and the value of a stored trie record.
 pub(crate) type TrieRecord = (Vec<u8>, Vec<u8>);
 
-/// The state of one partition's records.
+/// The block and the checksum of one partition's stored trie records.
 #[derive(Clone, Copy, Debug, Default)]
 struct TrieMarker {
-    /// `None` while the records are incomplete. A block below the history counts as the oldest one
-    /// in it.
+    /// The block whose state the records describe; `None` while they are incomplete. A block below
+    /// the history counts as the oldest one in it.
     block: Option<u64>,
     /// The sum of the records' checksums.
     checksum: u32,
 }
 
 impl TrieWrite {
-    /// The first byte of the hashed addresses below the prefix.
+    /// Returns the write's partition: the first byte of the hashed addresses below the prefix.
     pub fn partition(&self) -> u8 {
         self.prefix[0] << 4 | self.prefix[1]
     }
@@ -115,7 +117,7 @@ impl Shard {
         Ok(found.map(|(path, value)| (path.into_owned(), value.into_owned())))
     }
 
-    /// Whether a partition has a marker, and records that give its checksum.
+    /// Returns whether a partition has a marker whose checksum matches its trie records.
     pub(crate) fn is_trie_intact(&self, partition: u8) -> Result<bool, StorageError> {
         let tx = self.env.read()?;
         let mut table = tx.cursor(TRIE)?;
@@ -131,13 +133,13 @@ impl Shard {
         hash_on_disk: impl Fn(u64) -> Result<Option<B256>, StorageError>,
     ) -> Result<Vec<bool>, StorageError> {
         let _writer = self.writer.lock();
-        let Some(at) = self.marker()? else { return Ok(vec![false; writes.len()]) };
-        // An unwind cuts the chain first and waits for the lock above: a block of the chain is this
-        // shard's too.
-        let is_shown = |number: u64, hash: B256| {
-            let is_within = (at.oldest..=at.number).contains(&number);
+        let Some(shard_marker) = self.marker()? else { return Ok(vec![false; writes.len()]) };
+        // An unwind truncates the chain first and then waits for the lock above, so a block that is
+        // still in the chain is also in this shard.
+        let is_canonical = |number: u64, hash: B256| {
+            let is_within = (shard_marker.oldest..=shard_marker.number).contains(&number);
             Ok::<_, StorageError>(
-                is_within && (hash == at.hash || hash_on_disk(number)? == Some(hash)),
+                is_within && (hash == shard_marker.hash || hash_on_disk(number)? == Some(hash)),
             )
         };
         let tx = self.env.write()?;
@@ -145,21 +147,24 @@ impl Shard {
         let mut accepted = Vec::with_capacity(writes.len());
         for write in writes {
             let partition = write.partition();
-            let before = TrieMarker::read(&mut table, partition)?;
+            let old_marker = TrieMarker::read(&mut table, partition)?;
             let block = match write.kind {
                 TrieWriteKind::Partial => None,
                 TrieWriteKind::Updated(number, hash) | TrieWriteKind::Rebuilt(number, hash) => {
-                    is_shown(number, hash)?.then_some(number)
+                    is_canonical(number, hash)?.then_some(number)
                 }
                 TrieWriteKind::Flushed(number, hash) => {
-                    if before.block.is_none_or(|block| block > number) || !is_shown(number, hash)? {
+                    if old_marker.block.is_none_or(|block| block > number)
+                        || !is_canonical(number, hash)?
+                    {
                         accepted.push(false);
                         continue;
                     }
                     Some(number)
                 }
             };
-            let mut checksum = before.checksum.wrapping_add(replace_records(&mut table, write)?);
+            let mut checksum =
+                old_marker.checksum.wrapping_add(replace_records(&mut table, write)?);
             if matches!(write.kind, TrieWriteKind::Rebuilt(..)) {
                 checksum = sum_checksums(&mut table, partition)?;
             }
@@ -204,8 +209,8 @@ impl Shard {
             }
             if count > count_max {
                 let len = |keys: &Option<BTreeSet<Key>>| keys.as_ref().map_or(0, BTreeSet::len);
-                let most = stale.iter_mut().max_by_key(|keys| len(keys));
-                count -= len(&most.and_then(Option::take));
+                let largest = stale.iter_mut().max_by_key(|keys| len(keys));
+                count -= len(&largest.and_then(Option::take));
             }
         };
         let mut next = table.seek(&[STALE])?;
@@ -217,7 +222,8 @@ impl Shard {
             next = table.next()?;
         }
         let blocks = markers.iter().flatten().copied().chain([number]);
-        let blocks = (blocks.clone().min().unwrap_or(number), blocks.max().unwrap_or(number));
+        let lowest = blocks.clone().min().unwrap_or(number);
+        let highest = blocks.max().unwrap_or(number);
         let mut changes_left = count_max.saturating_mul(CHANGES_PER_KEY_MAX) / self.count;
         let mut visit = |block: u64, key: Key| {
             changes_left = changes_left.saturating_sub(1);
@@ -227,9 +233,10 @@ impl Shard {
             }
             Ok(changes_left > 0 && !is_stopped())
         };
-        if !changed_keys(&mut tx.cursor(REVERSE_DIFFS)?, blocks, &mut visit)? {
-            let own = stale.iter_mut().zip(&markers).filter(|(_, marker)| marker.is_some());
-            own.for_each(|(keys, _)| *keys = None);
+        if !changed_keys(&mut tx.cursor(REVERSE_DIFFS)?, lowest, highest, &mut visit)? {
+            let local_partitions =
+                stale.iter_mut().zip(&markers).filter(|(_, marker)| marker.is_some());
+            local_partitions.for_each(|(keys, _)| *keys = None);
         }
         Ok(())
     }
@@ -239,7 +246,7 @@ impl Shard {
         let mut table = tx.cursor(TRIE)?;
         let markers = self.trie_markers(&mut table)?;
         let Some(lowest) = markers.iter().flatten().min() else { return Ok(()) };
-        changed_keys(&mut tx.cursor(REVERSE_DIFFS)?, (*lowest, oldest), &mut |block, key| {
+        changed_keys(&mut tx.cursor(REVERSE_DIFFS)?, *lowest, oldest, &mut |block, key| {
             if markers[usize::from(key.0[0])].is_some_and(|marker| marker < block) {
                 table.put(&stale_row(&key), &[])?;
             }
@@ -253,27 +260,30 @@ impl Shard {
         let mut table = tx.cursor(TRIE)?;
         let markers = self.trie_markers(&mut table)?;
         let Some(highest) = markers.iter().flatten().max() else { return Ok(()) };
-        changed_keys(&mut tx.cursor(REVERSE_DIFFS)?, (to, *highest), &mut |block, key| {
+        changed_keys(&mut tx.cursor(REVERSE_DIFFS)?, to, *highest, &mut |block, key| {
             if markers[usize::from(key.0[0])].is_some_and(|marker| block <= marker) {
                 table.put(&stale_row(&key), &[])?;
             }
             Ok(true)
         })?;
-        for (partition, _) in (0..=u8::MAX).zip(&markers).filter(|(_, at)| **at > Some(to)) {
+        for (partition, _) in
+            (0..=u8::MAX).zip(&markers).filter(|(_, block_number)| **block_number > Some(to))
+        {
             let marker = TrieMarker { block: Some(to), ..TrieMarker::read(&mut table, partition)? };
             table.put(&[MARKER, partition], &marker.encode())?;
         }
         Ok(())
     }
 
-    /// The blocks of the markers of all 256 partitions; `None` for those of other shards.
+    /// Returns the marker's block for each of the 256 partitions; `None` for those of other shards.
     fn trie_markers(
         &self,
         table: &mut TableCursor<'_, impl TransactionKind>,
     ) -> Result<Vec<Option<u64>>, StorageError> {
-        let is_here = |partition| shard_of(&B256::repeat_byte(partition), self.count) == self.index;
+        let is_local =
+            |partition| shard_of(&B256::repeat_byte(partition), self.count) == self.index;
         let block = |partition| {
-            if is_here(partition) {
+            if is_local(partition) {
                 TrieMarker::read(table, partition).map(|marker| marker.block)
             } else {
                 Ok(None)
@@ -331,7 +341,8 @@ fn checksum(path: &[u8], value: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(path), value)
 }
 
-fn stale_row((account, slot): &Key) -> Vec<u8> {
+fn stale_row(key: &Key) -> Vec<u8> {
+    let (account, slot) = key;
     [&[STALE][..], account.as_slice(), slot.as_ref().map_or(&[][..], B256::as_slice)].concat()
 }
 
@@ -339,7 +350,8 @@ fn stale_row((account, slot): &Key) -> Vec<u8> {
 /// as the visitor does.
 fn changed_keys(
     diffs: &mut TableCursor<'_, impl TransactionKind>,
-    (after, last): (u64, u64),
+    after: u64,
+    last: u64,
     visit: &mut dyn FnMut(u64, Key) -> Result<bool, StorageError>,
 ) -> Result<bool, StorageError> {
     let mut next = diffs.seek(&(after + 1).to_be_bytes())?;

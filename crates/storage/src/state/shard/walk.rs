@@ -1,4 +1,4 @@
-//! Walks over the flat state: beside one another, within bounds, and as it was at an earlier block.
+//! Range reads of a shard's accounts and storage slots, at the latest or an earlier block.
 
 use super::{Shard, hash_of, history::History};
 use crate::{
@@ -15,7 +15,7 @@ use blockraft_primitives::{
     Account, AccountChange, AccountDiff, MemoryState, SlotChange, StateError,
 };
 
-/// A walk over slots that hold something.
+/// A cursor over non-zero storage slots, in the order of their hashed keys.
 pub(super) struct SlotWalk<'tx> {
     cursor: Scan<'tx>,
     history: Option<History<'tx>>,
@@ -24,17 +24,17 @@ pub(super) struct SlotWalk<'tx> {
 }
 
 impl<'tx> SlotWalk<'tx> {
-    /// Starts a walk at the first slot at or after `from`. With `past`, slots have their values
-    /// after that block.
+    /// Creates a cursor at the first slot at or after `from`. With `historical_block`, it returns
+    /// the values after that block.
     pub(super) fn new(
         tx: &'tx ReadTx<'_>,
         from: &[u8],
-        past: Option<u64>,
+        historical_block: Option<u64>,
         prefetcher: Option<&'tx Prefetcher>,
     ) -> Result<Self, StorageError> {
         let mut cursor = Scan::new(tx, STORAGE, prefetcher)?;
         let next = cursor.seek(from)?;
-        let history = past.map(|number| History::new(tx, number)).transpose()?;
+        let history = historical_block.map(|number| History::new(tx, number)).transpose()?;
         Ok(Self { cursor, history, next })
     }
 
@@ -46,7 +46,7 @@ impl<'tx> SlotWalk<'tx> {
         Ok(())
     }
 
-    /// The next slot of an account: its hash and its value.
+    /// Returns the hashed key and the value of an account's next slot.
     pub(super) fn pop(&mut self, account: &B256) -> Result<Option<(B256, U256)>, StorageError> {
         Ok(self.pop_named(account)?.map(|slot| (slot.hash, slot.value)))
     }
@@ -55,7 +55,7 @@ impl<'tx> SlotWalk<'tx> {
         self.pop_up_to(account, &B256::repeat_byte(0xff))
     }
 
-    /// The next slot of an account whose hash is not above `last`.
+    /// Returns an account's next slot, unless the slot's hash is above `last`.
     fn pop_up_to(
         &mut self,
         account: &B256,
@@ -68,12 +68,12 @@ impl<'tx> SlotWalk<'tx> {
             self.next = self.cursor.next()?;
             let slot = hash_of(&key[32..], "storage")?;
             let flat = decode_slot(&value)?;
-            let held = match &mut self.history {
+            let slot_value = match &mut self.history {
                 Some(history) => history.slot(account, &slot, flat.value, flat.history_index)?,
                 None => flat.value,
             };
-            if !held.is_zero() {
-                return Ok(Some(NamedSlot { hash: slot, slot: flat.name, value: held }));
+            if !slot_value.is_zero() {
+                return Ok(Some(NamedSlot { hash: slot, slot: flat.name, value: slot_value }));
             }
         }
         Ok(None)
@@ -87,13 +87,14 @@ impl Shard {
         account: &B256,
         from: &B256,
         number: u64,
-        most: usize,
+        count_max: usize,
     ) -> Result<Vec<NamedSlot>, StateError> {
         let tx = self.env.read()?;
-        let past = self.needs_history(&tx, number)?;
-        let mut walk = SlotWalk::new(&tx, &slot_key(account, from), past.then_some(number), None)?;
+        let is_historical = self.needs_history(&tx, number)?;
+        let mut walk =
+            SlotWalk::new(&tx, &slot_key(account, from), is_historical.then_some(number), None)?;
         let mut slots = Vec::new();
-        while slots.len() < most
+        while slots.len() < count_max
             && let Some(slot) = walk.pop_named(account)?
         {
             slots.push(slot);
@@ -106,15 +107,15 @@ impl Shard {
         &self,
         from: &B256,
         number: u64,
-        most: usize,
+        count_max: usize,
         found: &mut Vec<NamedAccount>,
     ) -> Result<(), StateError> {
         let tx = self.env.read()?;
-        let past = self.needs_history(&tx, number)?.then_some(number);
-        let mut history = past.map(|number| History::new(&tx, number)).transpose()?;
+        let historical_block = self.needs_history(&tx, number)?.then_some(number);
+        let mut history = historical_block.map(|number| History::new(&tx, number)).transpose()?;
         let mut accounts = tx.cursor(ACCOUNTS)?;
         let mut next = accounts.seek(from.as_slice())?;
-        while let Some((key, value)) = next.filter(|_| found.len() < most) {
+        while let Some((key, value)) = next.filter(|_| found.len() < count_max) {
             let hash = hash_of(&key, "accounts")?;
             let flat = decode_account(&value)?;
             let account = match &mut history {
@@ -127,24 +128,26 @@ impl Shard {
         Ok(())
     }
 
-    /// Adds the accounts and slots after block `number` to `found`, from a hashed address and a
-    /// hashed slot on, and deducts them from `room`. Returns the next key, or `None` at the end of
-    /// the shard.
+    /// Adds the accounts and slots after block `number` to `found`, from the hashed address and
+    /// hashed slot in `start` on, and deducts their number from `key_budget`. Returns the next key,
+    /// or `None` at the end of the shard.
     pub(crate) fn state_range(
         &self,
         number: u64,
-        (from, from_slot): (B256, B256),
-        room: &mut usize,
+        start: (B256, B256),
+        key_budget: &mut usize,
         prefetcher: &Prefetcher,
         found: &mut Vec<AccountDiff>,
     ) -> Result<Option<(B256, B256)>, StateError> {
+        let (from, from_slot) = start;
         let tx = self.env.read()?;
-        let past = self.needs_history(&tx, number)?.then_some(number);
-        if past.is_some() {
+        let historical_block = self.needs_history(&tx, number)?.then_some(number);
+        if historical_block.is_some() {
             prefetcher.load(&tx, REVERSE_DIFFS, &(number + 1).to_be_bytes());
         }
         let mut history = History::new(&tx, number)?;
-        let mut slots = SlotWalk::new(&tx, &slot_key(&from, &from_slot), past, Some(prefetcher))?;
+        let mut slots =
+            SlotWalk::new(&tx, &slot_key(&from, &from_slot), historical_block, Some(prefetcher))?;
         let mut accounts = Scan::new(&tx, ACCOUNTS, Some(prefetcher))?;
         let mut next = accounts.seek(from.as_slice())?;
         while let Some((key, value)) = next {
@@ -154,18 +157,19 @@ impl Shard {
             let Some(account) = history.account(&hash, flat.value, flat.history_index)? else {
                 continue;
             };
-            if *room == 0 {
+            if *key_budget == 0 {
                 return Ok(Some((hash, B256::ZERO)));
             }
             slots.skip_to(&hash)?;
             let mut storage = Vec::new();
             let mut rest = slots.pop_named(&hash)?;
-            while let Some(NamedSlot { slot, value, .. }) = rest.take_if(|_| storage.len() < *room)
+            while let Some(NamedSlot { slot, value, .. }) =
+                rest.take_if(|_| storage.len() < *key_budget)
             {
                 storage.push(SlotChange { slot, value });
                 rest = slots.pop_named(&hash)?;
             }
-            *room = room.saturating_sub(1 + storage.len());
+            *key_budget = key_budget.saturating_sub(1 + storage.len());
             let change = AccountChange::Set(account);
             found.push(AccountDiff { address: flat.name, change, storage_wiped: false, storage });
             if let Some(rest) = rest {
@@ -179,14 +183,15 @@ impl Shard {
     pub(crate) fn accounts_between(
         &self,
         number: u64,
-        (from, to): (&B256, &B256),
+        from: &B256,
+        to: &B256,
         prefetcher: Option<&Prefetcher>,
         visit: &mut dyn FnMut(B256, Account, bool) -> bool,
     ) -> Result<(), StateError> {
         let tx = self.env.read()?;
-        let past = self.needs_history(&tx, number)?.then_some(number);
-        let mut history = past.map(|number| History::new(&tx, number)).transpose()?;
-        let mut slots = SlotWalk::new(&tx, from.as_slice(), past, prefetcher)?;
+        let historical_block = self.needs_history(&tx, number)?.then_some(number);
+        let mut history = historical_block.map(|number| History::new(&tx, number)).transpose()?;
+        let mut slots = SlotWalk::new(&tx, from.as_slice(), historical_block, prefetcher)?;
         let mut accounts = Scan::new(&tx, ACCOUNTS, prefetcher)?;
         let mut next = accounts.seek(from.as_slice())?;
         while let Some((key, value)) = next.filter(|(key, _)| key[..] <= to[..]) {
@@ -212,20 +217,21 @@ impl Shard {
         &self,
         number: u64,
         account: &B256,
-        (from, to): (&B256, &B256),
+        from: &B256,
+        to: &B256,
         prefetcher: Option<&Prefetcher>,
         visit: &mut dyn FnMut(B256, U256) -> bool,
     ) -> Result<(), StateError> {
         let tx = self.env.read()?;
-        let past = self.needs_history(&tx, number)?.then_some(number);
-        let mut slots = SlotWalk::new(&tx, &slot_key(account, from), past, prefetcher)?;
+        let historical_block = self.needs_history(&tx, number)?.then_some(number);
+        let mut slots = SlotWalk::new(&tx, &slot_key(account, from), historical_block, prefetcher)?;
         while let Some(slot) = slots.pop_up_to(account, to)?
             && visit(slot.hash, slot.value)
         {}
         Ok(())
     }
 
-    /// Adds all accounts, slots and codes.
+    /// Adds all of the shard's accounts, slots and codes to `state`.
     pub(crate) fn dump(&self, state: &mut MemoryState) -> Result<(), StorageError> {
         let tx = self.env.read()?;
         let mut addresses = B256Map::default();

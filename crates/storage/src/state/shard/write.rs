@@ -34,14 +34,14 @@ pub(super) struct Writer<'tx> {
     accounts: TableCursor<'tx, Rw>,
     storage: TableCursor<'tx, Rw>,
     reverse: ChangeSets,
-    /// Blocks and keys that they removed.
+    /// The removed keys, each with the block that removed it.
     removals: Vec<(u64, Key)>,
     /// The oldest block whose state must remain readable.
     oldest: u64,
     key: KeyWriter,
 }
 
-/// Buffers that are reused for each key.
+/// Encoding buffers that are reused for each key.
 #[derive(Default)]
 struct KeyWriter {
     history_index: HistoryIndex,
@@ -53,7 +53,8 @@ impl<'tx> Writer<'tx> {
     /// Creates a writer for the blocks from `first` to `last`.
     pub(super) fn new(
         tx: &'tx WriteTx<'_>,
-        (first, last): (u64, u64),
+        first: u64,
+        last: u64,
         oldest: u64,
     ) -> Result<Self, StorageError> {
         Ok(Self {
@@ -86,8 +87,8 @@ impl<'tx> Writer<'tx> {
     }
 
     fn write_account(&mut self, group: &[Change<'_>]) -> Result<(), StorageError> {
-        let named = |change: &&Change<'_>| change.diff.change != AccountChange::Unchanged;
-        let mut group = group.iter().filter(named).peekable();
+        let changes_account = |change: &&Change<'_>| change.diff.change != AccountChange::Unchanged;
+        let mut group = group.iter().filter(changes_account).peekable();
         let Some(&&Change { hashed, diff: AccountDiff { address, .. }, .. }) = group.peek() else {
             return Ok(());
         };
@@ -114,7 +115,8 @@ impl<'tx> Writer<'tx> {
                     self.removals.push((change.number, (hashed, None)));
                 }
             }
-            (current, changed) = (next, true);
+            current = next;
+            changed = true;
         }
         if !changed {
             return Ok(());
@@ -157,7 +159,8 @@ impl<'tx> Writer<'tx> {
                         self.removals.push((version.number, key));
                     }
                 }
-                (current, changed) = (version.value, true);
+                current = version.value;
+                changed = true;
             }
             if changed {
                 history_index.trim(self.oldest);
@@ -171,7 +174,8 @@ impl<'tx> Writer<'tx> {
     }
 }
 
-/// Puts a value where the cursor is, if the key was found there.
+/// Writes a record. If the key was `found`, the cursor is already at it and replaces it without a
+/// search.
 fn put(
     table: &mut TableCursor<'_, Rw>,
     found: bool,
@@ -195,27 +199,29 @@ fn versions_of<'a>(change: &'a Change<'_>) -> impl Iterator<Item = SlotVersion> 
     })
 }
 
-/// A wipe is written as a zero for every slot that may hold something by then.
+/// Returns the slot writes of an account's changes. A storage wipe becomes a write of zero to every
+/// slot that may be non-zero at that block.
 fn versions_with_wipes(
     flat: &mut TableCursor<'_, Rw>,
     account: &B256,
     group: &[Change<'_>],
 ) -> Result<Vec<SlotVersion>, StorageError> {
-    let mut known = BTreeMap::new();
+    let mut known_slots = BTreeMap::new();
     let mut next = flat.seek(account.as_slice())?;
     while let Some((key, value)) = next.filter(|(key, _)| key.starts_with(account.as_slice())) {
         let slot = decode_slot(&value)?;
         if !slot.value.is_zero() {
-            known.insert(hash_of(&key[32..], "storage")?, slot.name);
+            known_slots.insert(hash_of(&key[32..], "storage")?, slot.name);
         }
         next = flat.next()?;
     }
     let mut versions = Vec::new();
     for change in group {
-        let own: Vec<SlotVersion> = versions_of(change).collect();
+        let block_versions: Vec<SlotVersion> = versions_of(change).collect();
         if wipes(change.diff) {
-            let named: BTreeMap<B256, ()> = own.iter().map(|v| (v.hashed, ())).collect();
-            let zeros = known.iter().filter(|(hashed, _)| !named.contains_key(*hashed));
+            let written: BTreeMap<B256, ()> =
+                block_versions.iter().map(|v| (v.hashed, ())).collect();
+            let zeros = known_slots.iter().filter(|(hashed, _)| !written.contains_key(*hashed));
             versions.extend(zeros.map(|(&hashed, &slot)| SlotVersion {
                 hashed,
                 number: change.number,
@@ -223,8 +229,8 @@ fn versions_with_wipes(
                 value: U256::ZERO,
             }));
         }
-        known.extend(own.iter().map(|version| (version.hashed, version.slot)));
-        versions.extend(own);
+        known_slots.extend(block_versions.iter().map(|version| (version.hashed, version.slot)));
+        versions.extend(block_versions);
     }
     Ok(versions)
 }

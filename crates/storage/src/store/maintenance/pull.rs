@@ -1,4 +1,5 @@
-//! Rebuilds shards from the parts of a transfer: those of another member, or of a backup.
+//! Rebuilds shards from the parts of a state transfer, which come from another member or from a
+//! backup.
 
 use super::Maintenance;
 use crate::{
@@ -14,8 +15,8 @@ use crate::{
 use alloy_primitives::B256;
 
 impl Maintenance {
-    /// As [`Self::rebuild`], from a running member: the shards reach the chain's head, or the
-    /// source's if that is lower.
+    /// Rebuilds `shards` like [`Self::rebuild`], with the state of a running member. They reach the
+    /// local head, or the source's head if that is lower.
     pub fn rebuild_from(
         &mut self,
         shards: &[usize],
@@ -82,10 +83,11 @@ impl Maintenance {
             Part::Blocks(range) => {
                 let records = BlockRecord::decode_all(&range.records)?;
                 let mut blocks = diffs_after(plan.base.0, range, &records)?;
-                // A block that this member has dropped is left to the check of the root.
+                // A block that this member has pruned cannot be compared; the state root check
+                // covers it.
                 let is_foreign = |(number, hash, _): &(u64, B256, _)| {
                     *number > self.head.number
-                        || matches!(self.chain.hash(*number), Ok(Some(own)) if own != *hash)
+                        || matches!(self.chain.hash(*number), Ok(Some(local_hash)) if local_hash != *hash)
                 };
                 blocks.truncate(blocks.iter().position(is_foreign).unwrap_or(blocks.len()));
                 if blocks
@@ -100,7 +102,8 @@ impl Maintenance {
         }
     }
 
-    /// The first place at or after `cursor` that a rebuilt shard needs.
+    /// Returns the first cursor at or after `cursor` whose data belongs to a shard that is being
+    /// rebuilt.
     fn next_rebuilt(&self, cursor: StateCursor) -> Option<StateCursor> {
         let StateCursor::Account(account, _) = cursor else { return Some(cursor) };
         let is_rebuilt = |key: &B256| self.rebuilt[shard_of(key, self.rebuilt.len())].is_some();

@@ -1,11 +1,11 @@
-//! Rebuilds shards from the genesis by executing the stored blocks again: for a member without a
-//! peer or a backup.
+//! Rebuilds shards from the genesis by re-executing the stored blocks, for a member that has
+//! neither a peer nor a backup.
 
 use super::Maintenance;
 use crate::{
     StorageError,
     state::shard::{Marker, Shard, hash_address, hash_slot, shard_of},
-    store::database::HashedDiffs,
+    store::hashed_diffs::HashedDiffs,
 };
 use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U256};
 use blockraft_primitives::{Account, SealedBlock, Settings, StateDiff, StateError, StateReader};
@@ -15,8 +15,8 @@ type Executor<'a, E> =
     dyn FnMut(&Settings, &SealedBlock, &dyn StateReader) -> Result<StateDiff, E> + 'a;
 
 impl Maintenance {
-    /// As [`Self::rebuild`], up to the chain's head. It takes room for the whole state, whatever
-    /// `shards` are wanted.
+    /// Rebuilds `shards` like [`Self::rebuild`], by re-executing all blocks up to the chain's head.
+    /// It needs disk space for the whole state, regardless of which `shards` are requested.
     pub fn rebuild_by_replay<E: From<StorageError>>(
         &mut self,
         shards: &[usize],
@@ -24,11 +24,12 @@ impl Maintenance {
     ) -> Result<(), E> {
         let first = self.genesis.header.number + 1;
         if first <= self.head.number {
-            // Fails at once where old blocks are pruned.
+            // Fail early if old blocks are pruned.
             self.chain.header(first)?;
         }
         let settings = Settings::new(&self.genesis, self.chain.settings()?);
-        let settings = settings.map_err(|e| StorageError::corrupt("settings", e.to_string()))?;
+        let settings =
+            settings.map_err(|error| StorageError::corrupt("settings", error.to_string()))?;
         let markers = self.shards.iter().flatten().filter_map(|shard| shard.marker().ok()?);
         let oldest = markers.map(|marker| marker.oldest).max().unwrap_or(0);
         self.rebuild(&(0..self.shards.len()).collect::<Vec<_>>(), None)?;
@@ -46,7 +47,8 @@ impl Maintenance {
                 shard.write(&work.changes, &work.codes, marker)?;
             }
         }
-        for (_, shard) in self.rebuilt.iter_mut().enumerate().filter(|(at, _)| !shards.contains(at))
+        for (_, shard) in
+            self.rebuilt.iter_mut().enumerate().filter(|(index, _)| !shards.contains(index))
         {
             *shard = None;
         }

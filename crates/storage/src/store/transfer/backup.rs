@@ -1,31 +1,34 @@
-//! Backups: the genesis and the parts of a transfer, in one file or stream, or in a folder that
-//! later backups add to.
+//! Backups: the genesis and the parts of a state transfer, in one file or stream, or in a folder
+//! that later backups add to.
 //!
 //! **Invariant:** a save succeeds only after what it wrote has passed the checks of
 //! [`BackupReader::verify`].
 
+mod incremental;
+mod manifest;
+mod part_sequence;
 mod reader;
 mod state_root;
 mod verify;
 
-pub use super::folder::save_to_folder;
+pub use incremental::save_to_folder;
 pub use reader::BackupReader;
 pub use verify::Verified;
 
-pub(crate) use reader::Backup;
-pub(super) use verify::verify_files;
+pub(crate) use part_sequence::Backup;
 
 use super::{
     BLOCK_WEIGHT, BlockId, Part, Plan, Progress, Request, Source, StateCursor, TransferError,
     for_each_base_range, for_each_part, part_file::PartWriter,
 };
 use crate::{PendingFile, StorageError, datadir::DataDir};
+use alloy_primitives::B256;
 use blockraft_primitives::ClusterGenesis;
 use std::{io::Write, panic::resume_unwind, path::Path, sync::mpsc, thread};
 use verify::{Verifier, later_passes, verify_growing_file};
 
-/// Parts by which the writing of a file may be ahead of its verification. The bound keeps the
-/// reported progress accurate.
+/// Maximum number of parts by which the writer of a backup file may be ahead of its verifier. The
+/// bound keeps the reported progress accurate.
 const UNVERIFIED_PARTS_MAX: usize = 64;
 
 /// A store on this machine that can be backed up.
@@ -37,21 +40,21 @@ pub trait BackupSource: Source {
     fn has_consensus_client(&self) -> bool;
 }
 
-/// The result of a backup.
+/// The block range and size of a saved backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Saved {
-    /// The first block in it after the genesis block.
+    /// The first block in the backup after the genesis block.
     pub first_block: u64,
-    /// Whether it has every block since the genesis block.
+    /// Whether the backup has every block since the genesis block.
     pub has_all_blocks: bool,
-    /// The last block in it.
+    /// The last block in the backup.
     pub block: u64,
-    /// Bytes that were written.
+    /// Number of bytes that this save wrote.
     pub bytes: u64,
 }
 
 impl Saved {
-    pub(super) fn new(genesis: &ClusterGenesis, plan: &Plan, block: u64, bytes: u64) -> Self {
+    fn new(genesis: &ClusterGenesis, plan: &Plan, block: u64, bytes: u64) -> Self {
         let first_block = plan.first_block;
         Self { first_block, has_all_blocks: first_block <= genesis.header.number + 1, block, bytes }
     }
@@ -69,16 +72,16 @@ pub fn save_to_file(
     let temporary = file.temporary_path().to_owned();
     let mut writer = PartWriter::begin(&mut file, path, Some(&copy.genesis))?;
     let (backup, pass) = thread::scope(|scope| {
-        let (announce, written) = mpsc::sync_channel(UNVERIFIED_PARTS_MAX);
+        let (notify_written, written) = mpsc::sync_channel(UNVERIFIED_PARTS_MAX);
         let verifier = scope.spawn(|| verify_growing_file(&temporary, written));
         copy.run(source, &mut |part| {
             writer.write(part)?;
             writer.flush()?;
             // A verifier that has failed reports its error below.
-            let _ = announce.send(());
+            let _ = notify_written.send(());
             Ok(())
         })?;
-        drop(announce);
+        drop(notify_written);
         Ok::<_, TransferError>(verifier.join().unwrap_or_else(|panic| resume_unwind(panic))?)
     })?;
     let saved = copy.saved(writer.finish()?.bytes);
@@ -87,12 +90,13 @@ pub fn save_to_file(
     Ok(saved)
 }
 
-/// Writes a full backup of `source` to a stream, which `name` stands for in errors. The last part
-/// is written after the others have been verified, so the output of a failed save is never a
+/// Writes a full backup of `source` to a stream. `name` identifies the stream in errors. The last
+/// part is written after the others have been verified, so the output of a failed save is never a
 /// complete backup.
 pub fn save_to_stream(
     source: &mut dyn BackupSource,
-    (output, name): (&mut dyn Write, &Path),
+    output: &mut dyn Write,
+    name: &Path,
     progress: &mut dyn FnMut(Progress),
 ) -> Result<Saved, TransferError> {
     let mut copy = FullCopy::begin(source, progress)?;
@@ -126,7 +130,7 @@ pub fn save_to_stream(
     Ok(copy.saved(writer.finish()?.bytes))
 }
 
-/// A copy of everything that a source has at one position.
+/// A full backup in progress, which copies everything that a source has at one applied position.
 struct FullCopy<'a> {
     genesis: ClusterGenesis,
     plan: Plan,
@@ -170,16 +174,16 @@ impl<'a> FullCopy<'a> {
 /// block.
 pub(super) fn read_genesis(
     source: &dyn BackupSource,
-    hash: alloy_primitives::B256,
+    hash: B256,
 ) -> Result<ClusterGenesis, StorageError> {
     DataDir::new(source.datadir()).read_checked_genesis(hash)
 }
 
-/// Fails unless the genesis of a backup has the chain id and the forks of `given`. The options in
-/// `config.blockraft` may differ, as they may among the members of a cluster.
-pub fn check_rules(own: &ClusterGenesis, given: &ClusterGenesis) -> Result<(), StorageError> {
+/// Fails unless the genesis of a backup has the chain id and the hardforks of `given`. The options
+/// in `config.blockraft` may differ, as they may among the members of a cluster.
+pub fn check_rules(stored: &ClusterGenesis, given: &ClusterGenesis) -> Result<(), StorageError> {
     let is_rule = |key: &str| key.starts_with("config.") && !key.starts_with("config.blockraft");
-    let rules = own.differences(given).into_iter().filter(|difference| is_rule(&difference.key));
+    let rules = stored.differences(given).into_iter().filter(|difference| is_rule(&difference.key));
     let differences: Vec<_> = rules.map(|difference| difference.to_string()).collect();
     if differences.is_empty() {
         return Ok(());
@@ -188,23 +192,23 @@ pub fn check_rules(own: &ClusterGenesis, given: &ClusterGenesis) -> Result<(), S
 }
 
 /// A consumer of the parts of a backup.
-pub(super) type Sink<'a> = dyn FnMut(&Part) -> Result<(), StorageError> + 'a;
+type Sink<'a> = dyn FnMut(&Part) -> Result<(), StorageError> + 'a;
 
 /// Copies sequences of parts from a source to a sink.
-pub(super) struct Copier<'a, 'b> {
-    pub(super) source: &'a mut dyn Source,
-    pub(super) meter: &'a mut Meter<'b>,
+struct Copier<'a, 'b> {
+    source: &'a mut dyn Source,
+    meter: &'a mut Meter<'b>,
 }
 
 impl Copier<'_, '_> {
     /// Copies the plan and the state at its base.
-    pub(super) fn state(&mut self, plan: Plan, sink: &mut Sink<'_>) -> Result<(), TransferError> {
+    fn state(&mut self, plan: Plan, sink: &mut Sink<'_>) -> Result<(), TransferError> {
         sink(&Part::Plan(plan))?;
         self.copy(Request::State { base: plan.base, from: StateCursor::START }, sink)
     }
 
     /// Copies blocks; those above `base` with their diffs.
-    pub(super) fn blocks(
+    fn blocks(
         &mut self,
         from: u64,
         base: u64,
@@ -216,9 +220,9 @@ impl Copier<'_, '_> {
     }
 
     /// Copies the base values, which only a fork has, and then the position.
-    pub(super) fn end(
+    fn end(
         &mut self,
-        genesis: alloy_primitives::B256,
+        genesis: B256,
         position: &Part,
         sink: &mut Sink<'_>,
     ) -> Result<(), TransferError> {
@@ -235,7 +239,7 @@ impl Copier<'_, '_> {
 }
 
 /// Reports the progress over the parts that are copied or verified.
-pub(super) struct Meter<'a> {
+struct Meter<'a> {
     progress: Progress,
     next_block: u64,
     report: &'a mut dyn FnMut(Progress),
@@ -243,7 +247,7 @@ pub(super) struct Meter<'a> {
 
 impl<'a> Meter<'a> {
     /// Creates a meter for these numbers of keys and blocks, summed over all passes.
-    pub(super) fn new(keys: u64, blocks: u64, report: &'a mut dyn FnMut(Progress)) -> Self {
+    fn new(keys: u64, blocks: u64, report: &'a mut dyn FnMut(Progress)) -> Self {
         let progress = Progress { done: 0, total: keys + blocks * BLOCK_WEIGHT };
         Self { progress, next_block: 0, report }
     }

@@ -1,4 +1,4 @@
-//! Serves the parts of a running store, each from short read transactions.
+//! Serves the parts of a state transfer from a running store, using only short read transactions.
 
 use super::{
     BLOCK_HASH_WINDOW, BaseValueRange, BlockId, BlockRange, Part, Position, Request, Source,
@@ -24,21 +24,22 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
-/// Parts whose diffs a backup computes at once: half a million keys, at about 200 bytes each. The
-/// more keys are looked up together, the fewer passes over the flat state they take.
+/// Number of parts whose diffs a backup computes in one batch: half a million keys, at about 200
+/// bytes each. The more keys are looked up together, the fewer passes over the flat state they
+/// take.
 const BACKUP_BATCH_PARTS: usize = 16;
-/// More than an account or a slot takes in a part.
+/// Upper bound on the encoded size of an account or a slot in a part.
 const KEY_BYTES: usize = 128;
 /// The marker file of [`Store::set_unlogged`].
 const UNLOGGED: &str = "UNLOGGED";
 
-/// Serves parts. The store prunes no history while this exists.
+/// Serves the parts of a state transfer or backup. The store prunes no history while this exists.
 #[derive(Debug)]
 pub struct Donor {
     store: Store,
     held: HistoryHold,
     part_bytes: usize,
-    /// Parts whose diffs are computed at once.
+    /// Number of parts whose diffs are computed in one batch.
     batch_parts: usize,
     /// The request for the next range of blocks, and its first diffs. The request fixes the chain
     /// by the hash of its last block, so the diffs stay valid for it after any unwind.
@@ -51,7 +52,7 @@ pub struct Donor {
 pub struct HistoryHold(Arc<Database>);
 
 impl Store {
-    /// Holds the history, and serves parts.
+    /// Returns a donor that serves this store's data. No history is pruned while it exists.
     pub fn donor(&self) -> Donor {
         Donor {
             store: self.clone(),
@@ -63,15 +64,15 @@ impl Store {
         }
     }
 
-    /// Keeps every state from [`Self::oldest_state`] on readable. It waits for a write that is
-    /// under way.
+    /// Suspends pruning until the returned guard is dropped, so that every state from
+    /// [`Self::oldest_state`] on stays readable. It waits for a write in progress.
     pub fn hold_history(&self) -> HistoryHold {
-        let held = self.database();
+        let database = self.database();
         // Wait for a running write, which has already decided which history it prunes.
-        let writer = held.writer.lock();
-        held.history_holds.fetch_add(1, Ordering::AcqRel);
+        let writer = database.writer.lock();
+        database.history_holds.fetch_add(1, Ordering::AcqRel);
         drop(writer);
-        HistoryHold(held)
+        HistoryHold(database)
     }
 
     /// Records on disk whether another member is pulling the state, for [`Self::was_donating`].
@@ -80,19 +81,19 @@ impl Store {
         if is_donating { write_file(&path, &[]) } else { datadir::remove_file(&path) }
     }
 
-    /// Whether another member was pulling the state when this one stopped.
+    /// Returns whether another member was pulling this member's state when it last stopped.
     pub fn was_donating(&self) -> bool {
         self.hold_file().exists()
     }
 
-    /// Records durably that a replay of the log would give another state, so that new members must
-    /// pull it.
+    /// Durably records that the state cannot be reproduced from the log alone, so new members must
+    /// fetch it by state transfer.
     pub fn set_unlogged(&self) -> Result<(), StorageError> {
         write_file(&self.dir().root().join(UNLOGGED), &[])
     }
 
-    /// Whether [`Self::set_unlogged`] was ever called for this directory, or the log began on
-    /// another genesis.
+    /// Returns whether the state cannot be reproduced from the log alone: [`Self::set_unlogged`]
+    /// was called for this directory, or the log began on another genesis.
     pub fn is_unlogged(&self) -> bool {
         self.was_fork_reset() || self.dir().root().join(UNLOGGED).exists()
     }
@@ -103,24 +104,25 @@ impl Store {
 }
 
 impl Donor {
-    /// Serves parts of about this size instead of the usual one.
+    /// Overrides the approximate size of a part. It is public only for this crate's integration
+    /// tests, which use small parts to split a small state.
     pub fn with_part_bytes(mut self, part_bytes: usize) -> Self {
         self.part_bytes = part_bytes;
         self
     }
 
-    /// Reads further ahead, for a single reader on this machine. That is faster overall, but some
-    /// requests take longer than a member would wait.
+    /// Configures the donor to read further ahead, for a single reader on this machine. That is
+    /// faster overall, but some requests take longer than a member would wait.
     pub fn for_backup(self) -> Self {
         Self { batch_parts: BACKUP_BATCH_PARTS, prefetcher: Prefetcher::bulk(), ..self }
     }
 
-    /// Whether the store still uses the generation that this holds.
+    /// Returns whether the store still uses the generation whose history this donor holds.
     pub fn is_current(&self) -> bool {
         Arc::ptr_eq(&self.held.0, &self.store.database())
     }
 
-    /// Reads one part.
+    /// Reads the requested part from the store.
     pub fn serve(&self, request: &Request) -> Result<Part, TransferError> {
         Ok(match *request {
             Request::Summary => Part::Summary(self.read_summary()?),
@@ -163,7 +165,8 @@ impl Donor {
             let tx = shard.env().read()?;
             keys += tx.table_size(ACCOUNTS)?.entries + tx.table_size(STORAGE)?.entries;
         }
-        // Clients are not served the blocks that are kept for `BLOCKHASH`, but a copy needs them.
+        // Clients are not served the blocks that are retained for `BLOCKHASH`, but a copy needs
+        // them.
         let stored = self.store.database().chain.blocks.range()?.start;
         let first_block = self.store.first_block()?.saturating_sub(BLOCK_HASH_WINDOW).max(stored);
         Ok(Summary {
@@ -185,16 +188,19 @@ impl Donor {
         }
     }
 
-    /// The result of `read`, if `block` was part of the chain on disk all the while.
+    /// Runs `read`, and fails unless `block` was part of the persisted chain throughout.
     fn on_chain_of<T>(
         &self,
-        (number, hash): BlockId,
+        block: BlockId,
         read: impl FnOnce() -> Result<T, TransferError>,
     ) -> Result<T, TransferError> {
+        let (number, hash) = block;
         let database = self.store.database();
         let unwinds = database.unwinds.count();
         let check = || match self.persisted_hash(number)? {
-            Some(own) if own == hash => Ok(database.unwinds.check(unwinds, number)?),
+            Some(local_hash) if local_hash == hash => {
+                Ok(database.unwinds.check(unwinds, number)?)
+            }
             _ => Err(TransferError::Unavailable(format!("block {number} {hash} is not there"))),
         };
         check()?;
@@ -248,10 +254,10 @@ impl Donor {
         diff: &mut StateDiff,
     ) -> Result<Option<StateCursor>, StateError> {
         let database = self.store.database();
-        let mut room = self.part_bytes.div_ceil(KEY_BYTES);
+        let mut keys_left = self.part_bytes.div_ceil(KEY_BYTES);
         for shard in &database.shards[shard_of(&from.0, database.shards.len())..] {
             let accounts = &mut diff.accounts;
-            let next = shard.state_range(base, from, &mut room, &self.prefetcher, accounts)?;
+            let next = shard.state_range(base, from, &mut keys_left, &self.prefetcher, accounts)?;
             if let Some((account, slot)) = next {
                 return Ok(Some(StateCursor::Account(account, slot)));
             }
@@ -324,7 +330,8 @@ impl Donor {
         {
             database.persist_locked()?;
         }
-        let (chain, meta) = (&database.chain, database.durable.read().clone());
+        let chain = &database.chain;
+        let meta = database.durable.read().clone();
         let finality = *chain.finality.lock();
         let settings = serde_json::to_vec(&chain.settings()?).expect("settings are plain data");
         Ok(Position {

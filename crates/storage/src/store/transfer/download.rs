@@ -19,12 +19,11 @@ use crate::{
     datadir::{self, DOWNLOAD, DataDir, Generation, disk, write_file},
     state::shard::{Marker, Shard},
     store::{
-        Inner,
-        database::{Database, HashedDiffs},
-        stored_development, stored_settings,
+        Inner, database::Database, hashed_diffs::HashedDiffs, stored_development, stored_settings,
     },
     types::PoolEffect,
 };
+use alloy_primitives::B256;
 use blockraft_primitives::{
     AppliedPosition, ClusterGenesis, Development, Finality, PoolRecord, SettingsRecord, StateDiff,
     limits::{ENGINE_REORG_BLOCK_COUNT_MAX, LEADER_DISK_BYTES_MIN},
@@ -33,29 +32,32 @@ use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, fmt::Display, fs, sync::Arc};
 
-/// A generation that is being filled.
+/// A resumable download of another member's blocks and state into a new generation.
 #[derive(Debug)]
 pub struct Download {
     store: Store,
     generation: Generation,
-    /// The genesis of the copy, if a reset has replaced this store's on the other members.
+    /// The source's genesis, if a reset of the fork has made it differ from the local one.
     new_genesis: Option<Arc<ClusterGenesis>>,
     chain: Chain,
-    /// None is absent; a repair shares the functions that write them.
+    /// The new shards. All are `Some`; the `Option` lets a repair share the functions that write
+    /// them.
     shards: Vec<Option<Shard>>,
     cursor: Cursor,
 }
 
-/// The content of the file [`DOWNLOAD`], JSON.
+/// The point at which a download resumes, stored as JSON in the file [`DOWNLOAD`].
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct Cursor {
     plan: Plan,
-    /// `None` once the state at the base is whole.
+    /// The start of the next state range, or `None` once the state at the base is complete.
     state: Option<StateCursor>,
+    /// Number of accounts and slots downloaded so far.
     keys: u64,
 }
 
-/// A whole generation that is not in use. Its state is not checked against the header's root yet.
+/// A complete generation of blocks and state that is not installed yet. Its state is not checked
+/// against the header's root yet.
 #[derive(Debug)]
 pub struct Staged {
     store: Store,
@@ -65,7 +67,7 @@ pub struct Staged {
 }
 
 impl Store {
-    /// Begins a download, in the place of an earlier one.
+    /// Starts a download, discarding any earlier one.
     ///
     /// # Errors
     /// [`StorageError::AnotherSnapshotGenesis`] for a plan of another chain.
@@ -120,7 +122,7 @@ impl Store {
         Ok(download)
     }
 
-    /// The download that was interrupted, if there is one.
+    /// Reopens an interrupted download, if there is one.
     pub fn resume_download(&self) -> Result<Option<Download>, StorageError> {
         let cursor = fs::read(self.next_generation().root.join(DOWNLOAD)).ok();
         let Some(cursor) = cursor.and_then(|bytes| serde_json::from_slice(&bytes).ok()) else {
@@ -188,7 +190,8 @@ impl Store {
         Ok(())
     }
 
-    /// Opens a generation whose environments are whole and closed.
+    /// Opens a generation whose MDBX environments are complete and closed, ready for
+    /// [`Self::install`].
     pub(crate) fn stage(&self, generation: Generation) -> Result<Staged, StorageError> {
         let inner = &self.inner;
         let genesis = self.database().genesis.clone();
@@ -196,7 +199,7 @@ impl Store {
         self.stage_database(database, self.genesis())
     }
 
-    /// Makes a store of a database that is not the current one.
+    /// Wraps a database that is not in use in a separate store, ready for [`Self::install`].
     pub(crate) fn stage_database(
         &self,
         database: Database,
@@ -240,7 +243,7 @@ impl Store {
 }
 
 impl Download {
-    /// The extent of the copy.
+    /// Returns the base block and the range of blocks that this download copies.
     pub fn plan(&self) -> &Plan {
         &self.cursor.plan
     }
@@ -250,7 +253,7 @@ impl Download {
         Ok(self.cursor.plan.base.0.max(self.last_block()?.0))
     }
 
-    /// The first block that the download lacks.
+    /// Returns the first block that is not downloaded yet.
     pub fn next_block(&self) -> Result<u64, StorageError> {
         Ok(self.cursor.plan.first_block.max(self.last_block()?.0 + 1))
     }
@@ -304,7 +307,7 @@ impl Download {
 
     /// Writes the next part of the state, of the blocks or of the base values.
     pub fn write(&mut self, part: Part) -> Result<(), TransferError> {
-        // The log needs room, too.
+        // Leave disk space for the Raft log.
         disk::require(&self.generation.root, 2 * LEADER_DISK_BYTES_MIN)?;
         match (part, self.cursor.state) {
             (Part::State(range), Some(expected)) if range.from == expected => {
@@ -323,8 +326,8 @@ impl Download {
         }
     }
 
-    /// Ends the download at the position of its last block. If the result is dropped, the download
-    /// can be resumed.
+    /// Completes the download with the source's position at its last block. If the result is
+    /// dropped, the download can be resumed.
     pub fn finish(self, position: &Position) -> Result<Staged, StorageError> {
         if self.cursor.state.is_some() || self.last_block()? != position.head {
             return Err(unexpected_part());
@@ -334,7 +337,7 @@ impl Download {
         let development = Development::from_bytes(&position.development).map_err(bad_part)?;
         let pool = position.pool.iter().map(|bytes| PoolRecord::decode(bytes).map_err(bad_part));
         let pool = pool.collect::<Result<Vec<_>, _>>()?;
-        // An earlier position may have left its pool.
+        // Remove any pool records that an earlier call has written.
         let mut effects: BTreeMap<_, _> =
             self.chain.pool()?.iter().map(|old| (old.id, None)).collect();
         effects.extend(pool.iter().map(|record| (record.id, Some(record))));
@@ -342,7 +345,7 @@ impl Download {
         let (safe, finalized) = position.finality;
         *self.chain.finality.lock() = Finality { safe, finalized };
         let meta = self.meta(position.head, position.applied.clone());
-        self.chain.write(&[], &effects, (Some(&settings), Some(&development)), &meta)?;
+        self.chain.write(&[], &effects, Some(&settings), Some(&development), &meta)?;
         let Self { store, generation, new_genesis, chain, shards, .. } = self;
         drop((chain, shards));
         fail::fail_point!("install-loaded", |_| Err(StorageError::Injected {
@@ -371,22 +374,25 @@ impl Download {
     fn return_to_chain_of(&self, source: &mut dyn Source, head: u64) -> Result<(), TransferError> {
         let base = self.cursor.plan.base;
         let last = self.last_block()?.0;
-        let mut kept = last.min(head);
-        while kept > base.0 && source.block_hash(kept)? != self.chain.hash(kept)? {
-            kept = kept.saturating_sub(ENGINE_REORG_BLOCK_COUNT_MAX).max(base.0);
+        let mut last_retained = last.min(head);
+        while last_retained > base.0
+            && source.block_hash(last_retained)? != self.chain.hash(last_retained)?
+        {
+            last_retained = last_retained.saturating_sub(ENGINE_REORG_BLOCK_COUNT_MAX).max(base.0);
         }
-        if kept <= base.0 && source.block_id(base.0)? != base {
+        if last_retained <= base.0 && source.block_id(base.0)? != base {
             return Err(TransferError::Diverged(base.0));
         }
-        if kept < last {
-            let to = (kept, self.chain.hash(kept)?.ok_or_else(unexpected_part)?);
+        if last_retained < last {
+            let to = (last_retained, self.chain.hash(last_retained)?.ok_or_else(unexpected_part)?);
             self.chain.truncate(&[], None, &self.meta(to, AppliedPosition::default()))?;
         }
         Ok(self.unwind_shards(self.last_block()?.max(base))?)
     }
 
     /// Unwinds diffs whose blocks are not in the chain.
-    fn unwind_shards(&self, (number, hash): BlockId) -> Result<(), StorageError> {
+    fn unwind_shards(&self, to: BlockId) -> Result<(), StorageError> {
+        let (number, hash) = to;
         for shard in self.shards.iter().flatten() {
             if shard.marker()?.is_some_and(|marker| marker.number > number) {
                 shard.unwind(number, hash)?;
@@ -443,7 +449,7 @@ impl Download {
 }
 
 impl Staged {
-    /// The generation as a store of its own, to read it.
+    /// Returns a separate store for reading the staged generation.
     pub fn store(&self) -> &Store {
         &self.store
     }
@@ -454,31 +460,32 @@ impl Staged {
         Self { retirement_reason: Some(reason.to_owned()), ..self }
     }
 
-    /// Returns whether `own` keeps all blocks or all states, and has some that are older than those
-    /// of this generation. The states of blocks that this generation has replaced do not count.
-    pub fn lacks_history_of(&self, own: &Store) -> Result<bool, StorageError> {
-        let stored = own.database().chain.blocks.range()?;
+    /// Returns whether `local` retains all blocks or all states, and has some that are older than
+    /// those of this generation. The states of blocks that this generation has replaced do not
+    /// count.
+    pub fn lacks_history_of(&self, local: &Store) -> Result<bool, StorageError> {
+        let stored = local.database().chain.blocks.range()?;
         // The reset of a fork discards the history.
-        if stored.is_empty() || self.store.genesis().hash() != own.genesis().hash() {
+        if stored.is_empty() || self.store.genesis().hash() != local.genesis().hash() {
             return Ok(false);
         }
         let first_block = self.store.database().chain.blocks.range()?.start;
-        let lacks_blocks = own.blocks_kept() == u64::MAX && stored.start < first_block;
+        let lacks_blocks = local.blocks_kept() == u64::MAX && stored.start < first_block;
         // The genesis file has the first state.
-        let oldest = own.oldest_state().max(own.genesis().header.number + 1);
-        let lacks_states = own.history_blocks() == u64::MAX
-            && own.oldest_state() < self.store.oldest_state()
-            && !self.replaces_block_of(own, oldest)?;
+        let oldest = local.oldest_state().max(local.genesis().header.number + 1);
+        let lacks_states = local.history_blocks() == u64::MAX
+            && local.oldest_state() < self.store.oldest_state()
+            && !self.replaces_block_of(local, oldest)?;
         Ok(lacks_blocks || lacks_states)
     }
 
-    /// Returns whether this generation and `own` both store a block `number`, and the two differ.
-    fn replaces_block_of(&self, own: &Store, number: u64) -> Result<bool, StorageError> {
+    /// Returns whether this generation and `local` both store a block `number`, and the two differ.
+    fn replaces_block_of(&self, local: &Store, number: u64) -> Result<bool, StorageError> {
         let stored_hash = |store: &Store| match store.database().chain.hash(number) {
             Err(StorageError::BlockPruned { .. }) => Ok(None),
             hash => hash,
         };
-        let hashes = stored_hash(own)?.zip(stored_hash(&self.store)?);
+        let hashes = stored_hash(local)?.zip(stored_hash(&self.store)?);
         Ok(hashes.is_some_and(|(old, new)| old != new))
     }
 }
@@ -488,8 +495,9 @@ impl Staged {
 pub(crate) fn write_state(
     shards: &[Option<Shard>],
     range: &StateRange,
-    (number, hash): BlockId,
+    base: BlockId,
 ) -> Result<(), StorageError> {
+    let (number, hash) = base;
     let diff: StateDiff = alloy_rlp::decode_exact(&range.diff).map_err(bad_part)?;
     let hashed = HashedDiffs::new(vec![(0, &diff)]);
     for (shard, mut work) in shards.iter().zip(hashed.divide(shards.len())) {
@@ -512,10 +520,12 @@ pub(crate) fn write_state(
 /// Applies the diffs of consecutive blocks to the shards that are present, without a sync.
 pub(crate) fn write_diffs(
     shards: &[Option<Shard>],
-    blocks: &[(u64, alloy_primitives::B256, StateDiff)],
+    blocks: &[(u64, B256, StateDiff)],
 ) -> Result<(), StorageError> {
     let Some(&(number, hash, _)) = blocks.last() else { return Ok(()) };
-    let hashed = HashedDiffs::new(blocks.iter().map(|(n, _, diff)| (*n, diff)).collect());
+    let hashed = HashedDiffs::new(
+        blocks.iter().map(|(block_number, _, diff)| (*block_number, diff)).collect(),
+    );
     for (shard, mut work) in shards.iter().zip(hashed.divide(shards.len())) {
         let Some(shard) = shard else { continue };
         work.sort();
@@ -525,12 +535,12 @@ pub(crate) fn write_diffs(
     Ok(())
 }
 
-/// Numbers, hashes and diffs of the blocks of a range that are above `base`.
+/// Returns the number, hash and decoded diff of each block in `range` that is above `base`.
 pub(crate) fn diffs_after(
     base: u64,
     range: &BlockRange,
     records: &[BlockRecord],
-) -> Result<Vec<(u64, alloy_primitives::B256, StateDiff)>, StorageError> {
+) -> Result<Vec<(u64, B256, StateDiff)>, StorageError> {
     let records = &records[records.partition_point(|record| record.number() <= base)..];
     let skipped = range.diffs.len().checked_sub(records.len()).ok_or_else(unexpected_part)?;
     let decode = |(record, diff): (&BlockRecord, &bytes::Bytes)| {

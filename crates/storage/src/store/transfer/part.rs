@@ -1,5 +1,5 @@
-//! Requests, parts, and their bytes: postcard, then crc32c. Backups hold these bytes, so variants
-//! and fields are only ever appended.
+//! The requests and parts of a state transfer, and their encoding: postcard, followed by a crc32c.
+//! Backups hold these bytes, so variants and fields are only ever appended.
 
 use crate::StorageError;
 use alloy_primitives::B256;
@@ -10,80 +10,80 @@ use serde::{Deserialize, Serialize};
 /// The number and hash of a block.
 pub type BlockId = (u64, B256);
 
-/// A request for one part.
+/// A request for one part of a state transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
-    /// A [`Summary`].
+    /// Requests a [`Summary`] of the blocks and states that the source has.
     Summary,
-    /// The hash of a block.
+    /// Requests the hash of the block with this number.
     Hash(u64),
-    /// A [`StateRange`].
+    /// Requests a range of the state at a block, as a [`StateRange`].
     State {
         /// The block whose state is read.
         base: BlockId,
         /// The start of the range.
         from: StateCursor,
     },
-    /// A [`BlockRange`].
+    /// Requests consecutive blocks, as a [`BlockRange`].
     Blocks {
-        /// The first block.
+        /// The first requested block.
         from: u64,
         /// Blocks above this one come with their diffs.
         base: u64,
-        /// The last block that is wanted. The source's chain must contain it.
+        /// The last requested block. The source's chain must contain it.
         last: BlockId,
     },
-    /// The [`Position`] that the source has applied.
+    /// Requests the source's current [`Position`]: its applied log index, pool and settings.
     Position,
-    /// A [`BaseValueRange`] starting at this key. It is requested after the position, so that it
-    /// covers the position's values.
+    /// Requests a fork's base values, as a [`BaseValueRange`] starting at this key. It is requested
+    /// after the position, so that it covers the position's values.
     BaseValues(B256),
-    /// The genesis. It is needed by a member that has missed the reset of a fork.
+    /// Requests the genesis. It is needed by a member that has missed the reset of a fork.
     Genesis,
 }
 
-/// A response, or a record of a backup.
+/// One piece of a state transfer: the response to a [`Request`], or a record in a backup file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Part {
-    /// See [`Request::Summary`].
+    /// The ranges of blocks and states that the source has.
     Summary(Summary),
-    /// See [`Request::Hash`]; `None` for a block that is not on the source's disk.
+    /// The hash of the requested block, or `None` if it is not on the source's disk.
     Hash(Option<B256>),
-    /// The first record of a backup.
+    /// The base block and range of blocks that a backup covers. It is the backup's first record.
     Plan(Plan),
-    /// See [`Request::State`].
+    /// A range of the state at the base block.
     State(StateRange),
-    /// See [`Request::Blocks`].
+    /// Consecutive blocks, with the diffs of those above the base block.
     Blocks(BlockRange),
-    /// See [`Request::Position`]. The last record of a backup.
+    /// The source's applied log index, pool and settings. It is the last record of a backup.
     Position(Position),
-    /// See [`Request::BaseValues`].
+    /// A range of the values that a fork has read from its upstream.
     BaseValues(BaseValueRange),
-    /// See [`Request::Genesis`].
+    /// The source's genesis file and genesis block.
     Genesis {
         /// The genesis file.
         file: Bytes,
-        /// Its block, by `BlockRecord::encode_all`.
+        /// The genesis block, encoded by `BlockRecord::encode_all`.
         record: Bytes,
     },
 }
 
-/// The extent of the chain on a source's disk.
+/// The ranges of blocks and states that a state transfer's source has on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Summary {
     /// The hash of block 0.
     pub genesis: B256,
-    /// The last block.
+    /// The number of the source's last persisted block.
     pub head: u64,
-    /// The oldest block whose state it has.
+    /// The oldest block whose state the source has.
     pub oldest_state: u64,
-    /// The first of its blocks after block 0.
+    /// The first block after the genesis block that the source has.
     pub first_block: u64,
-    /// Records of accounts and slots.
+    /// The number of account and slot records in the source's state.
     pub keys: u64,
 }
 
-/// The extent of a copy.
+/// The base block and the range of blocks that a state transfer or backup copies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plan {
     /// The hash of block 0.
@@ -98,34 +98,34 @@ pub struct Plan {
     pub head: u64,
 }
 
-/// A place in the state. Codes come first, then the accounts, each followed by its slots; all in
-/// the order of their hashes.
+/// A position in the key order in which the state is transferred. Codes come first, then the
+/// accounts, each followed by its slots; all in the order of their hashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StateCursor {
-    /// At a code hash.
+    /// A position among the bytecodes, given by a code hash.
     Code(B256),
-    /// At a hashed address and a hashed slot.
+    /// A position among the accounts, given by a hashed address and a hashed slot.
     Account(B256, B256),
 }
 
-/// A range of the state at the base.
+/// An encoded range of the codes, accounts and slots at the base block.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StateRange {
     pub(crate) from: StateCursor,
-    /// `None` after the last range.
+    /// The start of the next range, or `None` if this is the last.
     pub(crate) next: Option<StateCursor>,
-    /// Accounts and slots in it.
+    /// The number of accounts and slots in the range.
     pub(crate) keys: u64,
-    /// RLP of a `StateDiff` that sets them, in the order of hashes. It may have codes that came
-    /// after the base.
+    /// RLP of a `StateDiff` that sets the range's keys, in hash order. It may include codes that
+    /// were deployed after the base block.
     pub(crate) diff: Bytes,
 }
 
-/// Consecutive blocks.
+/// Consecutive encoded blocks, with the state diffs of those above the base block.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlockRange {
     pub(crate) last: u64,
-    /// `BlockRecord::encode_all`.
+    /// The blocks, encoded by `BlockRecord::encode_all`.
     pub(crate) records: Bytes,
     /// RLP of the `StateDiff` of each block above the base. The last one is that of `last`.
     pub(crate) diffs: Vec<Bytes>,
@@ -135,34 +135,35 @@ pub struct BlockRange {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BaseValueRange {
     pub(crate) values: Vec<BaseValue>,
-    /// `None` after the last range.
+    /// The first key of the next range, or `None` if this is the last.
     pub(crate) next: Option<B256>,
 }
 
-/// The state machine apart from blocks and state, at one log index.
+/// The state machine's data other than blocks and accounts, at one log index: its head, finality,
+/// settings and pool.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Position {
-    /// The log index and the membership.
+    /// The last applied log entry and the Raft membership.
     pub applied: AppliedPosition,
-    /// The last block.
+    /// The number and hash of the head block.
     pub head: BlockId,
-    /// Safe and finalized block.
+    /// The hashes of the safe and the finalized block.
     pub(crate) finality: (B256, B256),
     /// JSON of the `SettingsRecord`.
     pub(crate) settings: Bytes,
-    /// `Development::to_bytes`.
+    /// The state set by test methods, encoded by `Development::to_bytes`.
     pub(crate) development: Bytes,
-    /// `PoolRecord::encode` of each, by id.
+    /// The pool's transactions, sorted by id and each encoded by `PoolRecord::encode`.
     pub(crate) pool: Vec<Bytes>,
 }
 
 impl StateCursor {
-    /// The start of the state.
+    /// The cursor at the first key of the state.
     pub const START: Self = Self::Code(B256::ZERO);
 }
 
 impl Plan {
-    /// A copy of all blocks that a source has, and of its state from `base` on.
+    /// Plans a copy of all blocks that a source has, and of its state from `base` on.
     pub fn new(summary: &Summary, base: BlockId) -> Self {
         let Summary { genesis, first_block, keys, head, .. } = *summary;
         Self { genesis, base, first_block, keys, head }
@@ -173,7 +174,8 @@ impl Request {
     /// The request for the first base values.
     pub const BASE_VALUES: Self = Self::BaseValues(B256::ZERO);
 
-    /// The request for the range that follows `part`, the response to this one.
+    /// Returns the request for the next range, given the response `part` to this request. Returns
+    /// `None` after the last range.
     pub fn after(&self, part: &Part) -> Option<Self> {
         match (*self, part) {
             (Self::State { base, .. }, Part::State(range)) => {
@@ -189,18 +191,20 @@ impl Request {
 }
 
 impl Part {
-    /// The part's bytes.
+    /// Serialises the part and appends its checksum.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = postcard::to_stdvec(self).expect("numbers and bytes always serialise");
         bytes.extend(crc32c::crc32c(&bytes).to_be_bytes());
         bytes
     }
 
-    /// Reads [`Self::encode`] back; `place` names the origin of the bytes.
+    /// Verifies the checksum and deserialises a part. `place` names the origin of the bytes in
+    /// errors.
     pub fn decode(bytes: &[u8], place: &str) -> Result<Self, StorageError> {
         match bytes.split_last_chunk() {
             Some((body, crc)) if crc32c::crc32c(body).to_be_bytes() == *crc => {
-                postcard::from_bytes(body).map_err(|e| StorageError::corrupt(place, e.to_string()))
+                postcard::from_bytes(body)
+                    .map_err(|error| StorageError::corrupt(place, error.to_string()))
             }
             _ => {
                 Err(StorageError::corrupt(place, "a transferred part does not match its checksum"))

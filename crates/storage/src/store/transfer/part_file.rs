@@ -30,7 +30,7 @@ const GENESIS_VERSION: u8 = 2;
 const PIECE_BYTES: usize = 1 << 20;
 const COMPRESSION_LEVEL: i32 = 1;
 
-/// The bytes of a backup.
+/// A byte stream from which a backup is read.
 pub(crate) type Input = Box<dyn Read + Send>;
 
 /// The length and the crc32c of a file.
@@ -47,7 +47,7 @@ impl Digest {
     }
 }
 
-/// Writes a file of parts.
+/// Writes a backup file: the header, an optional genesis, and length-prefixed parts.
 pub(crate) struct PartWriter<'a> {
     /// Names the output in errors.
     path: &'a Path,
@@ -103,7 +103,7 @@ impl<'a> PartWriter<'a> {
     }
 }
 
-/// Splits the JSON of a genesis into pieces.
+/// Writes the genesis JSON to a backup file, in separately compressed pieces.
 struct GenesisWriter<'a, 'b> {
     file: &'a mut PartWriter<'b>,
     piece: Vec<u8>,
@@ -130,14 +130,14 @@ impl Write for GenesisWriter<'_, '_> {
     }
 }
 
-/// The content of a file, by its first bytes.
+/// An opened backup file, in the format that its first bytes indicate.
 pub(crate) enum Format {
     Parts(PartReader),
     /// A snapshot file of an earlier release, from its first byte.
     Snapshot(Input),
 }
 
-/// Reads a file of parts in order.
+/// Reads the genesis and the parts of one backup file, in order.
 pub(crate) struct PartReader {
     path: PathBuf,
     input: BufReader<Input>,
@@ -147,13 +147,13 @@ pub(crate) struct PartReader {
 }
 
 impl PartReader {
-    /// Opens a file.
+    /// Opens a backup file and detects its format.
     pub(crate) fn open(path: &Path) -> Result<Format, StorageError> {
         let file = File::open(path).map_err(|error| unreadable(path, error))?;
         Self::from_input(Box::new(file), path)
     }
 
-    /// Reads the first bytes of an input. `path` names it in errors.
+    /// Detects the format of a backup from its first bytes. `path` names the input in errors.
     pub(crate) fn from_input(input: Input, path: &Path) -> Result<Format, StorageError> {
         let path = path.to_owned();
         let input = BufReader::new(input);
@@ -255,11 +255,11 @@ impl fmt::Debug for PartReader {
     }
 }
 
-/// Joins the pieces of a genesis.
+/// Reads the genesis JSON from the compressed pieces in a backup file.
 struct GenesisReader<'a> {
     file: &'a mut PartReader,
     piece: Cursor<Vec<u8>>,
-    /// The reason for which the pieces have ended early.
+    /// The error that ended the reading of pieces early.
     failure: Option<StorageError>,
 }
 

@@ -1,4 +1,4 @@
-//! Blob transactions: every rule, with geth's text.
+//! Tests of every rule for blob transactions, with geth's error messages.
 
 use super::*;
 use alloy_consensus::{TxEip4844, TxEip4844WithSidecar};
@@ -13,7 +13,7 @@ fn prague() -> AdmissionRules {
     rules_of(&ChainConfig { osaka_time: None, ..osaka() })
 }
 
-/// A blob with the proofs of its cells (EIP-7594).
+/// Returns a sidecar for the test blob with cell proofs (EIP-7594).
 fn cells() -> BlobTransactionSidecarVariant {
     let blobs = vec![Blob::repeat_byte(1)];
     BlobTransactionSidecarVariant::Eip7594(
@@ -56,7 +56,7 @@ fn blob_proof_format_must_match_the_hardfork() {
     let raw = with_cells.encoded_2718();
     let tx = decode(&raw, &rules()).unwrap();
     assert_eq!((tx.inner(), tx.signer()), (&with_cells, signer().address()));
-    // The hash is that of the transaction without blobs, whatever comes along.
+    // The hash is that of the transaction without blobs, whichever sidecar is attached.
     let bare: TxEnvelope = sign(blob_transaction(cells()).tx);
     assert_eq!(tx.tx_hash(), bare.tx_hash());
     assert_eq!(hash_of(&raw), *bare.tx_hash());

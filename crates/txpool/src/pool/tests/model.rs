@@ -8,12 +8,13 @@ const SENDERS: u64 = 4;
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// Sender, nonce relative to the state's (it may be low), fee.
+    /// Admit transactions, each given as sender, nonce relative to the state nonce (it may be too
+    /// low), and fee.
     Admit(Vec<(u64, u64, u128)>),
     /// Cut a block with this number of transactions and propose it; the first may be dropped
     /// instead.
     Cut { count: usize, drop_first: bool },
-    /// Transactions leave the pool until this number is left, with this number behind gaps.
+    /// Evict until at most `count` transactions remain, at most `gapped` of them behind gaps.
     MakeRoom { count: usize, gapped: usize },
     /// The oldest proposed block is applied, and leaves a sender with a balance for this number of
     /// transfers.
@@ -100,13 +101,13 @@ impl Model {
     }
 
     fn make_room(&mut self, count: usize, gapped: usize) {
-        let room = eviction::Capacity { count, bytes: usize::MAX, gapped };
+        let capacity = eviction::Capacity { count, bytes: usize::MAX, gapped };
         let is_idle = self.proposed.is_empty();
         let pool_index = if is_idle { self.leader.index } else { 0 };
         self.leader.index += 1;
         let index = self.leader.index;
-        let changes = self.leader.pool.evict_down_to(&room, index, pool_index);
-        assert_eq!(self.follower.evict_down_to(&room, index, pool_index), changes);
+        let changes = self.leader.pool.evict_down_to(&capacity, index, pool_index);
+        assert_eq!(self.follower.evict_down_to(&capacity, index, pool_index), changes);
         let (executable, queued) = self.leader.pool.status();
         assert!(executable + queued <= count && queued <= gapped);
         assert!(!is_idle || self.leader.pool.retired.iter().all(|(at, _)| *at == index));
@@ -226,7 +227,7 @@ fn parallel_pool_insertion_matches_serial_and_mining_clears_the_cached_tx_select
     let accounts = fixture.accounts.clone().into_iter().collect();
     let mut pool = Pool::new();
     let mut result = AdmitResult { verdicts: vec![], changes: vec![], readied: vec![] };
-    pool.admit_in_parallel(1, &transactions, (&accounts, &rules()), &Reversed, &mut result);
+    pool.admit_in_parallel(1, &transactions, &accounts, &rules(), &Reversed, &mut result);
     assert_eq!(result, fixture.apply(&transactions));
     assert!(pool.has_executable(10) && pool.offers.get().is_none());
 

@@ -1,4 +1,4 @@
-//! Transactions as people send them: out of order, sped up, behind authorizations.
+//! Tests of transactions as wallets send them: out of order, sped up, behind authorizations.
 
 use super::*;
 use alloy_consensus::TxEip7702;
@@ -24,10 +24,14 @@ fn delegation(
     from: Address,
     nonce: u64,
     fee: u128,
-    (chain_id, authorized): (u64, u64),
+    chain_id: u64,
+    authorized_nonce: u64,
 ) -> Transaction {
-    let authorization =
-        Authorization { chain_id: U256::from(chain_id), address: sender(8), nonce: authorized };
+    let authorization = Authorization {
+        chain_id: U256::from(chain_id),
+        address: sender(8),
+        nonce: authorized_nonce,
+    };
     let signature = authority().sign_hash_sync(&authorization.signature_hash()).unwrap();
     let tx = TxEip7702 {
         chain_id: CHAIN_ID,
@@ -76,13 +80,13 @@ fn transfers_can_fill_the_nonce_gap_before_a_blob_from_cluster_version_4() {
 #[test]
 fn nonces_are_accepted_in_any_order() {
     let mut fixture = Fixture::new(&[(0, u64::MAX), (1, RICH)]);
-    let most = limits::POOL_TX_PER_SENDER_MAX as u64;
-    let backwards: Vec<_> = (1..=most).rev().map(|nonce| transfer(0, nonce, 10)).collect();
+    let count_max = limits::POOL_TX_PER_SENDER_MAX as u64;
+    let backwards: Vec<_> = (1..=count_max).rev().map(|nonce| transfer(0, nonce, 10)).collect();
     assert!(fixture.admit(&backwards).iter().all(Result::is_ok));
-    let full = PoolError::AccountLimit { pooled: most };
-    assert_eq!(fixture.admit_one(&transfer(0, most + 1, 10)), Err(full));
+    let full = PoolError::AccountLimit { pooled: count_max };
+    assert_eq!(fixture.admit_one(&transfer(0, count_max + 1, 10)), Err(full));
     fixture.admit_one(&transfer(0, 0, 10)).expect("it closes the gap");
-    assert_eq!(fixture.pool.status(), (most as usize + 1, 0));
+    assert_eq!(fixture.pool.status(), (count_max as usize + 1, 0));
     assert!(fixture.admit(&[blob(1, 1, 10, 1), blob(1, 0, 10, 1)]).iter().all(Result::is_ok));
     assert_eq!(fixture.pool.next_nonce(sender(1)), Some(2));
 }
@@ -122,33 +126,36 @@ fn anvil_ordering_ranks_transactions_by_when_they_became_executable() {
 
 #[test]
 fn self_sponsored_authorization_consumes_a_nonce() {
-    let (mut fixture, me) = with_authority();
-    fixture.admit_one(&delegation(me, 0, 10, (CHAIN_ID, 1))).unwrap();
-    assert_eq!(fixture.pool.pending_nonce(me, 0, 1), 2);
+    let (mut fixture, address) = with_authority();
+    fixture.admit_one(&delegation(address, 0, 10, CHAIN_ID, 1)).unwrap();
+    assert_eq!(fixture.pool.pending_nonce(address, 0, 1), 2);
     let used = PoolError::NonceTooLow { next: 2, nonce: 1 };
     assert_eq!(fixture.admit_one(&from_authority(1)), Err(used));
     fixture.admit_one(&from_authority(2)).unwrap();
-    assert_eq!(fixture.pool.pending_nonce(me, 0, 1), 3);
+    assert_eq!(fixture.pool.pending_nonce(address, 0, 1), 3);
     assert!(!fixture.pool.is_behind_gap(&from_authority(2), 1));
     assert_eq!(fixture.candidate_ids(1, 9), [0, 1], "both go into one block");
 
     // For another chain it uses none.
-    fixture.admit_one(&delegation(me, 0, 20, (CHAIN_ID + 1, 1))).unwrap();
-    assert_eq!(fixture.pool.pending_nonce(me, 0, 1), 1);
+    fixture.admit_one(&delegation(address, 0, 20, CHAIN_ID + 1, 1)).unwrap();
+    assert_eq!(fixture.pool.pending_nonce(address, 0, 1), 1);
     fixture.admit_one(&from_authority(1)).unwrap();
-    let again = delegation(me, 0, 30, (0, 1));
+    let again = delegation(address, 0, 30, 0, 1);
     assert_eq!(fixture.admit_one(&again), Err(PoolError::AuthorityReserved));
 }
 
 #[test]
 fn sponsored_authorization_consumes_a_nonce_while_its_transaction_is_executable() {
-    let (mut fixture, me) = with_authority();
-    fixture.admit_one(&delegation(sender(0), 1, 10, (0, 0))).unwrap();
-    assert_eq!(fixture.pool.pending_nonce(me, 0, 1), 0, "the sponsor's is behind a gap");
+    let (mut fixture, address) = with_authority();
+    fixture.admit_one(&delegation(sender(0), 1, 10, 0, 0)).unwrap();
+    assert_eq!(fixture.pool.pending_nonce(address, 0, 1), 0, "the sponsor's is behind a gap");
     fixture.admit_one(&transfer(0, 0, 10)).unwrap();
-    assert_eq!([10, 11].map(|base_fee| fixture.pool.pending_nonce(me, 0, base_fee)), [1, 0]);
+    assert_eq!([10, 11].map(|base_fee| fixture.pool.pending_nonce(address, 0, base_fee)), [1, 0]);
     fixture.admit_one(&transfer(0, 1, 20)).unwrap();
-    assert_eq!((fixture.pool.pending_nonce(me, 0, 1), fixture.pool.authorizations.len()), (0, 0));
+    assert_eq!(
+        (fixture.pool.pending_nonce(address, 0, 1), fixture.pool.authorizations.len()),
+        (0, 0)
+    );
 }
 
 #[test]

@@ -5,7 +5,7 @@ use alloy_primitives::{U256, hex};
 use alloy_rlp::{BytesMut, Encodable, Header, PayloadView};
 use serde_json::Value;
 
-/// Encodes what a test says in JSON: texts, numbers (`#` before large ones), lists.
+/// Encodes a test's JSON input as RLP: strings, numbers (`#` before large ones), lists.
 fn encode(value: &Value, out: &mut dyn alloy_rlp::BufMut) {
     match value {
         Value::String(text) => match text.strip_prefix('#') {
@@ -23,7 +23,7 @@ fn encode(value: &Value, out: &mut dyn alloy_rlp::BufMut) {
     }
 }
 
-/// One of the numbers has more than 256 bits.
+/// Encodes a decimal number as RLP. One number in the suite has more than 256 bits.
 fn encode_decimal(digits: &str, out: &mut dyn alloy_rlp::BufMut) {
     let number = alloy_primitives::U512::from_str_radix(digits, 10).unwrap();
     if number.bit_len() <= 256 {

@@ -1,4 +1,4 @@
-//! TransactionTests: which bytes are a valid transaction in which fork, its sender, and its
+//! TransactionTests: which bytes are a valid transaction in which hardfork, its sender, and its
 //! intrinsic gas.
 
 use crate::public::tests_in;
@@ -29,26 +29,29 @@ const FORKS: [&str; 15] = [
     "Osaka",
 ];
 
-fn level_of(fork: &str) -> usize {
-    FORKS.iter().position(|known| *known == fork).unwrap_or_else(|| panic!("unknown fork {fork}"))
+fn level_of(hardfork: &str) -> usize {
+    FORKS
+        .iter()
+        .position(|known| *known == hardfork)
+        .unwrap_or_else(|| panic!("unknown fork {hardfork}"))
 }
 
 /// Returns admission rules for `fork` that enforce only consensus rules.
-fn rules(fork: &str) -> AdmissionRules {
-    rules_on(1, fork)
+fn rules(hardfork: &str) -> AdmissionRules {
+    rules_on(1, hardfork)
 }
 
 /// Returns admission rules for `fork` and `chain_id` that enforce only consensus rules.
-pub(crate) fn rules_on(chain_id: u64, fork: &str) -> AdmissionRules {
-    let spec = ChainSpec::new(&network(fork, chain_id).unwrap()).unwrap();
+pub(crate) fn rules_on(chain_id: u64, hardfork: &str) -> AdmissionRules {
+    let spec = ChainSpec::new(&network(hardfork, chain_id).unwrap()).unwrap();
     let head = Header { gas_limit: u64::MAX, ..Header::default() };
     let mut rules = AdmissionRules::at(&spec, &head, &ClusterOptions::default());
     rules.submission = SubmissionRules { fee_cap: None, unprotected: true, unpaid: true };
     rules
 }
 
-fn intrinsic(tx: &TxEnvelope, fork: &str) -> u64 {
-    let active = |name: &str| level_of(fork) >= level_of(name);
+fn intrinsic(tx: &TxEnvelope, hardfork: &str) -> u64 {
+    let active = |name: &str| level_of(hardfork) >= level_of(name);
     let input = IntrinsicInput {
         data: tx.input(),
         create: tx.is_create(),
@@ -63,8 +66,8 @@ fn intrinsic(tx: &TxEnvelope, fork: &str) -> u64 {
     intrinsic_gas(input, rules)
 }
 
-/// Whether a refusal is of the class that the suite names; many of its classes are all one fault of
-/// the encoding.
+/// Returns whether an error matches the exception that the suite expects. Many of its exceptions
+/// map to the same decoding error.
 fn is_of_class(error: &PoolError, exception: &str) -> bool {
     let class = exception.strip_prefix("TransactionException.").unwrap_or(exception);
     match class {
@@ -83,7 +86,7 @@ fn is_of_class(error: &PoolError, exception: &str) -> bool {
                 | PoolError::Rlp(_)
                 | PoolError::IntrinsicGas { .. }
         ),
-        // The encoding is looked at before the fork.
+        // The encoding is checked before the hardfork.
         "TYPE_NOT_SUPPORTED" => matches!(
             error,
             PoolError::UnknownType | PoolError::TypeBeforeFork { .. } | PoolError::Rlp(_)
@@ -92,22 +95,22 @@ fn is_of_class(error: &PoolError, exception: &str) -> bool {
     }
 }
 
-/// Hash, sender and intrinsic gas of a valid transaction.
-fn verdict(raw: &[u8], fork: &str) -> Result<(B256, Address, u64), PoolError> {
-    let rules = rules(fork);
-    if let Some(judged) = check_unpayable(raw, &rules) {
+/// Validates a raw transaction, and returns its hash, sender and intrinsic gas.
+fn verdict(raw: &[u8], hardfork: &str) -> Result<(B256, Address, u64), PoolError> {
+    let rules = rules(hardfork);
+    if let Some(result) = check_unpayable(raw, &rules) {
         // No block can include it, and the gateway reports why.
         let refusal = decode(raw, &rules).unwrap_err();
-        let UnpayableTransaction { hash, sender, cost, narrowed } = judged?;
+        let UnpayableTransaction { hash, sender, cost, narrowed } = result?;
         assert_eq!(refusal, PoolError::Unpayable { cost });
-        return Ok((hash, sender, intrinsic(&narrowed, fork)));
+        return Ok((hash, sender, intrinsic(&narrowed, hardfork)));
     }
     let tx = decode(raw, &rules)?;
-    Ok((*tx.tx_hash(), tx.signer(), intrinsic(&tx, fork)))
+    Ok((*tx.tx_hash(), tx.signer(), intrinsic(&tx, hardfork)))
 }
 
-fn check(raw: &[u8], fork: &str, expected: &Value) -> Result<(), String> {
-    match (verdict(raw, fork), expected.get("exception").and_then(Value::as_str)) {
+fn check(raw: &[u8], hardfork: &str, expected: &Value) -> Result<(), String> {
+    match (verdict(raw, hardfork), expected.get("exception").and_then(Value::as_str)) {
         (Ok(_), Some(exception)) => Err(format!("taken, expected {exception}")),
         (Err(error), Some(exception)) if is_of_class(&error, exception) => Ok(()),
         (Err(error), Some(exception)) => Err(format!("{error}, expected {exception}")),
@@ -130,14 +133,14 @@ fn ethereum_transaction_tests_pass_in_every_listed_hardfork() {
     let mut wrong = Vec::new();
     for (name, test) in &tests {
         let raw = hex::decode(test["txbytes"].as_str().unwrap());
-        for (fork, expected) in test["result"].as_object().unwrap() {
+        for (hardfork, expected) in test["result"].as_object().unwrap() {
             count += 1;
             let result = match &raw {
-                Ok(raw) => check(raw, fork, expected),
+                Ok(raw) => check(raw, hardfork, expected),
                 Err(_) if expected.get("exception").is_some() => Ok(()),
                 Err(error) => Err(error.to_string()),
             };
-            wrong.extend(result.err().map(|e| format!("{name} in {fork}: {e}")));
+            wrong.extend(result.err().map(|e| format!("{name} in {hardfork}: {e}")));
         }
     }
     println!("TransactionTests: {count} verdicts in {} tests", tests.len());

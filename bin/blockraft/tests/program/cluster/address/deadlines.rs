@@ -1,4 +1,4 @@
-//! Deadlines of requests that must not be repeated.
+//! Tests of the deadlines that the cluster address gives to non-idempotent requests.
 
 use super::{ALICE, PATIENCE, ask, exchange, forwarder, ready, request, sockets::Socket};
 use crate::cluster::{
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// Sends JSON with further header lines, and returns the response's JSON.
+/// Posts a JSON body with extra header lines, and returns the JSON body of the response.
 async fn post(url: &str, headers: &str, body: &Value) -> Value {
     let body = body.to_string();
     let length = body.len();
@@ -23,14 +23,14 @@ async fn post(url: &str, headers: &str, body: &Value) -> Value {
     serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap()
 }
 
-/// Returns a member's report of its clock.
+/// Returns the clock report in a member's `x-blockraft-clock` response header.
 async fn clock(url: &str) -> Value {
     let (_, response) = exchange(url, "GET /readyz HTTP/1.0\r\n\r\n").await.unwrap();
     let header = response.lines().find_map(|line| line.strip_prefix("x-blockraft-clock: "));
     serde_json::from_str(header.unwrap()).unwrap()
 }
 
-/// Sends a call as a forwarder does that gives up on it at once.
+/// Posts a call with a forwarder's stamp and a deadline that is never extended.
 async fn post_with_deadline(url: &str, sequence: usize, deadline: u64, call: Value) -> Value {
     let id = json!({ "forwarder": 1, "sequence": sequence, "attempt": 0, "lost_poll_count": 0 });
     let stamp = json!({ "id": id, "deadline": deadline });

@@ -1,4 +1,4 @@
-//! WebSockets and filters at the cluster address while its member fails.
+//! Tests of WebSockets and filters at the cluster address when the serving member fails.
 
 use super::{
     ALICE, PATIENCE, ask, emit, exchange, forwarder, lossy_forwarder, post, ready, request,
@@ -16,11 +16,11 @@ use std::collections::BTreeMap;
 use tokio::{net::TcpStream, time::timeout};
 use tokio_util::compat::{Compat, TokioAsyncReadCompatExt};
 
-/// A WebSocket that reads only when it is asked to, and keeps its notifications.
+/// A WebSocket client that reads only on demand, and records the notifications that it receives.
 pub(super) struct Socket {
     sender: Sender<Compat<TcpStream>>,
     receiver: Receiver<Compat<TcpStream>>,
-    /// The results by subscription id.
+    /// Received notifications, by subscription id.
     events: BTreeMap<String, Vec<Value>>,
 }
 
@@ -104,8 +104,8 @@ async fn head(client: &HttpClient) -> Value {
     ask(client, "eth_getBlockByNumber", json!(["latest", false])).await
 }
 
-/// Returns the next poll with events. A member that has just resumed from a pause responds to polls
-/// without any.
+/// Polls a filter until it returns changes. A member that has just resumed from a pause returns
+/// empty results.
 async fn next_changes(client: &HttpClient, filter: &Value) -> Value {
     eventually("the filter reports", PATIENCE, async || {
         Some(ask(client, "eth_getFilterChanges", filter.clone()).await)
@@ -132,7 +132,7 @@ async fn subscriptions_and_filters_get_each_event_once_when_the_chain_unwinds_du
     // With a fixed interval, a block that the same leader mines again has the same hash.
     ask(&stable, "anvil_setBlockTimestampInterval", json!([1])).await;
     let mut socket = Socket::connect(&url, "/the-test-key").await;
-    let mut guest = Socket::connect(&url, "/").await;
+    let mut unauthenticated = Socket::connect(&url, "/").await;
     let mut direct = Socket::connect(stable_url, "/").await;
     let mut pairs = Vec::new();
     for (kind, field) in [("newHeads", "hash"), ("logs", "blockHash")] {
@@ -140,8 +140,8 @@ async fn subscriptions_and_filters_get_each_event_once_when_the_chain_unwinds_du
         pairs.push((ids, field));
     }
     let pending = socket.subscribe(json!(["newPendingTransactions", true])).await;
-    let ended = socket.subscribe(json!(["newHeads"])).await;
-    assert_eq!(socket.call("eth_unsubscribe", json!([ended])).await, true);
+    let unsubscribed = socket.subscribe(json!(["newHeads"])).await;
+    assert_eq!(socket.call("eth_unsubscribe", json!([unsubscribed])).await, true);
     let filter = json!([ask(&cluster, "eth_newBlockFilter", json!([])).await]);
 
     for (fault, unwinds) in [("STOP", true), ("KILL", false), ("KILL", true), ("STOP", false)] {
@@ -163,8 +163,7 @@ async fn subscriptions_and_filters_get_each_event_once_when_the_chain_unwinds_du
             expected.push(head(&stable).await["hash"].clone());
         }
         pass_barrier(&urls[2 - failed.id as usize]).await;
-        // The socket keeps its key. A request that must not be repeated is not spent on the failed
-        // member.
+        // The socket keeps its key. A non-idempotent request is not sent to the failed member.
         let payment = json!([{ "from": ALICE, "data": "0x5f5fa0" }]);
         let sent = socket.call("eth_sendTransaction", payment).await;
         let last =
@@ -180,7 +179,7 @@ async fn subscriptions_and_filters_get_each_event_once_when_the_chain_unwinds_du
         expected.push(last);
         let polled = next_changes(&cluster, &filter).await;
         assert_eq!(polled, json!(expected), "{fault}, unwinds: {unwinds}");
-        let refusal = guest.exchange(request("evm_mine", json!([]))).await;
+        let refusal = unauthenticated.exchange(request("evm_mine", json!([]))).await;
         assert!(refusal.to_string().contains("test key"), "{refusal}");
         match fault {
             "KILL" => failed.restart(),
@@ -191,7 +190,7 @@ async fn subscriptions_and_filters_get_each_event_once_when_the_chain_unwinds_du
     }
     let removed = socket.events[&pairs[1].0[0]].iter().filter(|log| log["removed"] == true);
     assert_eq!(removed.count(), 2);
-    assert!(!socket.events.contains_key(&ended));
+    assert!(!socket.events.contains_key(&unsubscribed));
     assert_eq!(socket.call("eth_unsubscribe", json!([pending])).await, true);
 }
 
@@ -214,8 +213,8 @@ async fn thousand_subscriptions_continue_after_a_failover_beside_a_client_that_d
             [1, 2, 3, 4]
         );
     }
-    // The second client has read nothing so far. It gets every event, unless it was too slow and is
-    // told so.
+    // The second client has read nothing so far. It gets every event, unless it is disconnected for
+    // being too slow.
     for _ in 0..4 * 1000 {
         if let Err(close) = sockets[1].receive().await {
             assert_eq!(
@@ -234,28 +233,28 @@ async fn thousand_subscriptions_continue_after_a_failover_beside_a_client_that_d
 async fn request_on_a_socket_is_retried_after_a_lost_response_only_if_it_may_be_repeated() {
     let dir = tempfile::tempdir().unwrap();
     let net = Devnet::start_many(1, dir.path(), &["--block-time", "0"], &[]);
-    let (url, lose) = lossy_forwarder(&net.nodes[0].url).await;
+    let (url, method_to_lose) = lossy_forwarder(&net.nodes[0].url).await;
     let mut socket = Socket::connect(&url, "/").await;
     let filter = json!([socket.call("eth_newBlockFilter", json!([])).await]);
-    *lose.lock() = Some("eth_subscribe");
+    *method_to_lose.lock() = Some("eth_subscribe");
     let heads = socket.subscribe(json!(["newHeads"])).await;
-    assert_eq!(lose.lock().replace("evm_mine"), None);
+    assert_eq!(method_to_lose.lock().replace("evm_mine"), None);
     let error = socket.exchange(request("evm_mine", json!([]))).await;
     assert!(error.to_string().contains("the outcome is unknown"), "{error}");
     let first = socket.events_until(&heads, "number", &json!("0x1")).await[0]["hash"].take();
 
     // The batch's events are in its first response, and are returned once.
-    *lose.lock() = Some("eth_getFilterChanges");
+    *method_to_lose.lock() = Some("eth_getFilterChanges");
     let poll = request("eth_getFilterChanges", filter.clone());
     let polls = socket.exchange(json!([poll, poll])).await;
     let hashes = polls.as_array().unwrap().iter().flat_map(|it| it["result"].as_array().unwrap());
     assert_eq!(hashes.collect::<Vec<_>>(), [&first]);
-    assert_eq!(lose.lock().replace("eth_getFilterChanges"), None);
+    assert_eq!(method_to_lose.lock().replace("eth_getFilterChanges"), None);
     assert_eq!(socket.call("eth_getFilterChanges", filter).await, json!([]));
 
     socket.call("evm_mine", json!([])).await;
     assert_eq!(numbers(&socket.events_until(&heads, "number", &json!("0x2")).await), [1, 2]);
-    assert_eq!((socket.events.len(), *lose.lock()), (1, None));
+    assert_eq!((socket.events.len(), *method_to_lose.lock()), (1, None));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -265,7 +264,7 @@ async fn socket_is_closed_with_a_reason_when_another_chain_takes_the_only_addres
     let url = forwarder(&[&net.nodes[0].url]).await;
     let mut socket = Socket::connect(&url, "/").await;
     net.stop();
-    let _stranger = start_stranger(&net.nodes[0].url, &dir.path().join("second"));
+    let _unrelated_node = start_stranger(&net.nodes[0].url, &dir.path().join("second"));
     let close = socket.receive().await.unwrap_err();
     // On a slow machine, the forwarder gives up before the other chain has started.
     let reasons = ["now serves a different chain", "no member of the cluster is available"];

@@ -1,4 +1,4 @@
-//! Defaults of the development nodes that differ from those of a public node.
+//! Tests of the development nodes' defaults that differ from those of a public node.
 
 use super::{Anvil, STRANGER};
 use crate::cluster::harness::blockraft;

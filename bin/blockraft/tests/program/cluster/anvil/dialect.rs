@@ -1,5 +1,5 @@
-//! Rules of anvil's dialect that the differential test does not reach, and methods that are newer
-//! than the anvil it runs.
+//! Tests of the anvil dialect: rules that the differential test does not cover, and methods that
+//! are newer than the anvil release which that test uses.
 
 use super::{Anvil, CODE, STRANGER};
 use crate::cluster::harness::quantity;
@@ -115,7 +115,7 @@ async fn state_load_restores_accounts_even_if_its_blocks_are_unusable() {
     let dump =
         hex::decode(source.ask("anvil_dumpState", json!([])).await.as_str().unwrap()).unwrap();
     let saved: Value = serde_json::from_reader(flate2::read::GzDecoder::new(&dump[..])).unwrap();
-    for (place, value, transaction_count) in [
+    for (pointer, value, transaction_count) in [
         ("/blocks/1/header/withdrawalsRoot", Value::Null, "0x1"),
         ("/blocks/1/transactions/0", json!("of another version"), "0x0"),
         ("/blocks/2/header", Value::Null, "0x1"),
@@ -124,12 +124,12 @@ async fn state_load_restores_accounts_even_if_its_blocks_are_unusable() {
     ] {
         let node = Anvil::start(&[]);
         let mut state = saved.clone();
-        *state.pointer_mut(place).unwrap() = value;
+        *state.pointer_mut(pointer).unwrap() = value;
         node.ask("anvil_loadState", json!([hex::encode_prefixed(state.to_string())])).await;
-        assert_eq!(node.head().await.0, 3, "{place}");
-        assert_eq!(node.ask("eth_getBalance", json!([STRANGER])).await, "0x5", "{place}");
+        assert_eq!(node.head().await.0, 3, "{pointer}");
+        assert_eq!(node.ask("eth_getBalance", json!([STRANGER])).await, "0x5", "{pointer}");
         let count = node.ask("eth_getBlockTransactionCountByNumber", json!([1])).await;
-        assert_eq!(count, transaction_count, "{place}");
+        assert_eq!(count, transaction_count, "{pointer}");
     }
 }
 
@@ -209,16 +209,16 @@ async fn values_cleared_on_a_fork_stay_cleared_in_its_saved_state() {
 #[tokio::test(flavor = "multi_thread")]
 async fn transaction_is_mined_after_more_anvil_state_changes_than_fit_in_one_block() {
     let node = Anvil::start(&[]);
-    let ask = |method: &str, params: Value| {
+    let post_call = |method: &str, params: Value| {
         let call = json!({ "jsonrpc": "2.0", "id": 1, "method": method, "params": params });
         post(&node, &call)
     };
     let noise: String = (0..1u32 << 15).map(|n| hex::encode(keccak256(n.to_be_bytes()))).collect();
     for index in 0..=blockraft_primitives::limits::BLOCK_ENTRY_BYTES_MAX >> 20 {
         let address = format!("0x{:040x}", 0x1000 + index);
-        ask("anvil_setCode", json!([address, format!("0x00{index:02x}{noise}")]));
+        post_call("anvil_setCode", json!([address, format!("0x00{index:02x}{noise}")]));
     }
-    let sent = ask("eth_sendTransactionSync", json!([{ "to": STRANGER }]));
+    let sent = post_call("eth_sendTransactionSync", json!([{ "to": STRANGER }]));
     assert_eq!(
         [&sent["result"]["status"], &sent["result"]["blockNumber"]],
         ["0x1", "0x1"],

@@ -1,4 +1,4 @@
-//! Flags of development nodes that change how they are reached, and their rules.
+//! Tests of the flags that set a development node's listen addresses and chain rules.
 
 use super::{Anvil, STRANGER};
 use crate::cluster::harness::{call, client, quantity};
@@ -73,15 +73,15 @@ async fn devnet_member_signs_for_dev_accounts_without_storing_keys_in_its_config
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_old_hardfork_accepts_a_transfer_at_the_suggested_gas_price() {
-    for (fork, price) in
+    for (hardfork, price) in
         [("frontier", 7), ("berlin", 7), ("london", 1_000_000_005), ("merge", 1_000_000_005)]
     {
-        let node = Anvil::start(&["--hardfork", fork, "--gas-price", "7", "--base-fee", "5"]);
+        let node = Anvil::start(&["--hardfork", hardfork, "--gas-price", "7", "--base-fee", "5"]);
         let receipt = node.ask("eth_sendTransactionSync", json!([{ "to": STRANGER }])).await;
-        assert_eq!(quantity(&receipt["effectiveGasPrice"]), price, "{fork}");
+        assert_eq!(quantity(&receipt["effectiveGasPrice"]), price, "{hardfork}");
         let set = node.try_ask("anvil_setMinGasPrice", json!([9])).await;
         let suggested = quantity(&node.ask("eth_gasPrice", json!([])).await);
-        assert_eq!((set.is_ok(), suggested == 9), (price == 7, price == 7), "{fork}");
+        assert_eq!((set.is_ok(), suggested == 9), (price == 7, price == 7), "{hardfork}");
     }
 }
 

@@ -1,10 +1,10 @@
-//! Reads that skip or reuse work stay right after test methods.
+//! Tests that cached and optimised reads stay correct after test methods change the state.
 
 use super::{Anvil, STRANGER};
 use serde_json::{Value, json};
 
-/// Multiplies slot 0 by three and adds the value, so the order of calls matters. Then calls
-/// `0xdead`.
+/// Bytecode that multiplies slot 0 by three and adds the call value, so that the order of calls
+/// matters. It then calls `0xdead`.
 const MIXER: &str = "0x5f5460030234015f555f5f5f5f5f61dead5af100";
 
 #[tokio::test(flavor = "multi_thread")]
@@ -36,28 +36,29 @@ async fn pending_state_and_traces_reflect_anvil_state_changes_reverts_and_fee_or
     for (gwei, edited_at) in [([9_u64, 9, 8], 0), ([9, 9, 8], 2), ([7, 8, 9], 0), ([9, 7, 8], 1)] {
         let snapshot = node.ask("evm_snapshot", json!([])).await;
         let mut pending = Value::Null;
-        for (at, gwei) in gwei.into_iter().enumerate() {
-            if at == edited_at {
+        for (index, gwei) in gwei.into_iter().enumerate() {
+            if index == edited_at {
                 node.ask(
                     "anvil_setStorageAt",
-                    json!([STRANGER, "0x0", format!("{:#066x}", at + 1)]),
+                    json!([STRANGER, "0x0", format!("{:#066x}", index + 1)]),
                 )
                 .await;
             }
-            let value = format!("{at:#x}");
+            let value = format!("{index:#x}");
             let price = format!("{:#x}", gwei * 1_000_000_000);
-            let tx = json!({"from": accounts[at], "to": STRANGER, "gas": "0x20000", "value": value, "gasPrice": price});
+            let tx = json!({"from": accounts[index], "to": STRANGER, "gas": "0x20000", "value": value, "gasPrice": price});
             node.ask("eth_sendTransaction", json!([tx])).await;
             pending = slot("pending").await;
         }
         node.ask("evm_mine", json!([])).await;
         assert_eq!(slot("latest").await, pending, "{gwei:?}");
         let tracer = json!({"tracer": "prestateTracer"});
-        let whole = node.ask("debug_traceBlockByNumber", json!(["latest", tracer])).await;
-        for at in [2, 1] {
-            let trace =
-                node.ask("debug_traceTransaction", json!([whole[at]["txHash"], tracer])).await;
-            assert_eq!(trace, whole[at]["result"]);
+        let block_traces = node.ask("debug_traceBlockByNumber", json!(["latest", tracer])).await;
+        for index in [2, 1] {
+            let trace = node
+                .ask("debug_traceTransaction", json!([block_traces[index]["txHash"], tracer]))
+                .await;
+            assert_eq!(trace, block_traces[index]["result"]);
         }
         node.ask("evm_revert", json!([snapshot])).await;
     }

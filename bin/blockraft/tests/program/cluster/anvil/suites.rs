@@ -11,7 +11,7 @@ use jsonrpsee::{
 };
 use serde_json::{Value, json};
 
-/// Creates a contract that logs, and stores 1 in slot 0 while it is created.
+/// Init code that stores 1 in slot 0, and deploys a contract that emits a log.
 const LOGGER: &str = "0x60015f55635f5fa0005f526004601cf3";
 
 #[tokio::test(flavor = "multi_thread")]
@@ -27,7 +27,7 @@ async fn mining_continues_after_concurrent_reverts() {
             node.ask("evm_revert", json!([snapshot])).await
         };
         // The transaction and the request for a block may come before or after the revert. Both
-        // end.
+        // must complete.
         let (_, _, reverted) = tokio::join!(
             node.try_ask("eth_sendTransaction", transfer.clone()),
             node.ask("evm_mine", json!([])),
@@ -56,7 +56,7 @@ async fn subscription_stays_open_after_evm_revert_unwinds_many_blocks() {
     node.ask("evm_revert", json!([snapshot])).await;
     node.ask("evm_mine", json!([])).await;
     assert_eq!(heads.next().await.unwrap().unwrap()["number"], "0x1");
-    // With the WebSocket open.
+    // The node must stop while the WebSocket is still open.
     node.stop();
 }
 

@@ -1,4 +1,4 @@
-//! The kinds of files in a folder, and the kinds of damage to them.
+//! Enumerates the cases of the damage matrix, and applies their damage to files.
 
 use std::{
     collections::BTreeSet,
@@ -30,18 +30,18 @@ pub(super) struct Case {
     older: PathBuf,
 }
 
-/// The files that a case has moved away, each with its place.
+/// The intact files that a case has moved aside, as pairs of their current and original path.
 pub(super) struct Originals(Vec<(PathBuf, PathBuf)>);
 
 impl Case {
-    /// Returns the cases for every segment, and for the last file of each other kind. `older` is an
-    /// earlier copy of `folder`.
+    /// Returns the cases for every segment, and for the last file of each other kind. `older_copy`
+    /// is an earlier copy of `folder`.
     ///
     /// # Panics
     /// Unless the folder has exactly these kinds of files.
-    pub(super) fn all(folder: &Path, older: &Path, kinds: &[&str]) -> Vec<Self> {
+    pub(super) fn all(folder: &Path, older_copy: &Path, kinds: &[&str]) -> Vec<Self> {
         let files = list_files(folder);
-        let older_files = list_files(older);
+        let older_files = list_files(older_copy);
         let found: BTreeSet<String> = files.iter().map(|file| kind_of(file)).collect();
         assert_eq!(Vec::from_iter(found), kinds, "the matrix must know every kind of file");
         let read = |file: &Path| fs::read(folder.join(file)).unwrap();
@@ -56,7 +56,8 @@ impl Case {
             let nearness =
                 |other: &&PathBuf| (kind_of(other) == *kind, other.parent() == file.parent());
             let sibling = others.max_by_key(nearness).unwrap();
-            let older = older.join(older_files.iter().rfind(|old| kind_of(old) == *kind).unwrap());
+            let older_copy =
+                older_copy.join(older_files.iter().rfind(|old| kind_of(old) == *kind).unwrap());
             let content = read(file);
             for (damage, has_effect) in [
                 (Damage::Missing, true),
@@ -64,13 +65,13 @@ impl Case {
                 (Damage::Truncated, !content.is_empty()),
                 (Damage::Unreadable, true),
                 (Damage::Swapped, true),
-                (Damage::Older, fs::read(&older).unwrap() != content),
+                (Damage::Older, fs::read(&older_copy).unwrap() != content),
             ] {
                 if has_effect {
                     let file = file.clone();
                     let sibling = sibling.clone();
-                    let older = older.clone();
-                    cases.push(Self { file, damage, sibling, older });
+                    let older_copy = older_copy.clone();
+                    cases.push(Self { file, damage, sibling, older: older_copy });
                 }
             }
         }
@@ -86,34 +87,35 @@ impl Case {
         fs::create_dir(aside).unwrap();
         let mut moved = Vec::new();
         for (index, file) in self.damaged_files().enumerate() {
-            let place = folder.join(file);
+            let path = folder.join(file);
             let original = aside.join(index.to_string());
-            fs::rename(&place, &original).unwrap();
-            moved.push((original, place));
+            fs::rename(&path, &original).unwrap();
+            moved.push((original, path));
         }
-        let (original, place) = &moved[0];
+        let (original, path) = &moved[0];
         match self.damage {
             Damage::Missing => {}
-            Damage::Empty => fs::write(place, []).unwrap(),
+            Damage::Empty => fs::write(path, []).unwrap(),
             Damage::Truncated => {
                 // Logs and databases end with unused zeros.
                 let content = fs::read(original).unwrap();
                 let used = content.iter().rposition(|byte| *byte != 0).unwrap();
-                fs::write(place, &content[..used / 2]).unwrap();
+                fs::write(path, &content[..used / 2]).unwrap();
             }
-            Damage::Unreadable => make_unreadable(original, place),
+            Damage::Unreadable => make_unreadable(original, path),
             Damage::Swapped => {
                 copy_tree(original, &moved[1].1);
-                copy_tree(&moved[1].0, place);
+                copy_tree(&moved[1].0, path);
             }
-            Damage::Older => copy_tree(&self.older, place),
+            Damage::Older => copy_tree(&self.older, path),
         }
         Originals(moved)
     }
 
-    /// Whether a text names a damaged file. The files of MDBX are told apart by their folder.
+    /// Returns whether `text` names a damaged file. MDBX files share their names, so their folder
+    /// must be named too.
     pub(super) fn is_named_in(&self, text: &str) -> bool {
-        // A log without files does not know their numbers.
+        // If the log's files are missing, the error cannot name their numbers.
         if self.damage == Damage::Missing && kind_of(&self.file) == "log/N.wal" {
             return text.contains("/log:");
         }
@@ -130,21 +132,22 @@ impl Case {
 
 impl Originals {
     pub(super) fn put_back(self) {
-        for (original, place) in self.0 {
-            if place.is_dir() {
-                fs::remove_dir(&place).unwrap();
+        for (original, path) in self.0 {
+            if path.is_dir() {
+                fs::remove_dir(&path).unwrap();
             }
-            fs::rename(original, place).unwrap();
+            fs::rename(original, path).unwrap();
         }
     }
 }
 
-/// Puts a copy without permissions at `place`. Root can read that too, and gets a folder instead.
-fn make_unreadable(original: &Path, place: &Path) {
-    copy_tree(original, place);
-    fs::set_permissions(place, Permissions::from_mode(0o000)).unwrap();
-    if File::open(place).is_ok() {
-        fs::remove_file(place).and_then(|()| fs::create_dir(place)).unwrap();
+/// Puts a copy of `original` without any permissions at `path`. Root could still read that, so for
+/// root a folder is put there instead.
+fn make_unreadable(original: &Path, path: &Path) {
+    copy_tree(original, path);
+    fs::set_permissions(path, Permissions::from_mode(0o000)).unwrap();
+    if File::open(path).is_ok() {
+        fs::remove_file(path).and_then(|()| fs::create_dir(path)).unwrap();
     }
 }
 
@@ -152,7 +155,7 @@ pub(super) fn is_segment(file: &Path) -> bool {
     file.extension().is_some_and(|extension| extension == "blocks")
 }
 
-/// Returns a path with `N` for the numbers and hashes in it.
+/// Returns a file's kind: its path with numbers and hashes replaced by `N`.
 fn kind_of(file: &Path) -> String {
     let kind = |name: &std::ffi::OsStr| {
         let name = name.to_str().unwrap();

@@ -1,5 +1,5 @@
-//! An intact data directory with its backups, older copies of both, and the answers that its node
-//! gives.
+//! An intact data directory with its backups, older copies of both, and the RPC results that its
+//! node must return.
 
 use super::files::{copy_tree, is_segment, list_files};
 use crate::cluster::harness::{blockraft, call, client, receipt, signed};
@@ -18,25 +18,27 @@ use tokio::runtime::Runtime;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 const POLL_PAUSE: Duration = Duration::from_millis(20);
-/// Every node is the only member of its cluster, and listens where the system finds a free port.
+/// The member list of every node: a single member whose ports the operating system chooses.
 const MEMBER: &str = "1=127.0.0.1:0/127.0.0.1:0";
-/// Code of a contract creation that sets a slot and emits a log.
+/// Init code that sets a slot and emits a log.
 const CREATION: [u8; 10] = hex!("600160015560075f5fa1");
-/// Code that emits a log of 128 KiB, so that its block is sealed in slices.
+/// Init code that emits a log of 128 KiB, so that its block is sealed in slices.
 const LARGE_CREATION: [u8; 13] = hex!("60016001556007620200005fa1");
 /// The nonce of the only large creation. Its block is in the second segment.
 const LARGE_NONCE: u64 = 4;
-/// The size from which a data directory remembers that it has read a genesis file.
+/// The genesis file size from which a data directory records that it has checked the file.
 const LARGE_GENESIS_BYTES: usize = 1 << 20;
 
+/// The intact files that each case of the damage matrix copies, with their expected RPC results.
 pub(super) struct Fixture {
     dir: TempDir,
     runtime: Runtime,
     key: PrivateKeySigner,
-    /// One in each block.
+    /// The hashes of the chain's transactions, one per block.
     transactions: Vec<B256>,
-    /// Methods and parameters, with their results.
+    /// RPC methods and parameters, each with its expected result.
     answers: Vec<(&'static str, Vec<Value>, Value)>,
+    /// The head block number of the older copies.
     older_head: usize,
 }
 
@@ -111,13 +113,13 @@ impl Fixture {
         self.path("older-backups")
     }
 
-    /// Starts a node and waits until it is ready. Returns the error with which it exits instead.
+    /// Starts a node and waits until it is ready. If it exits instead, returns its error.
     pub(super) fn start(&self, datadir: &Path) -> Result<Node, String> {
         self.start_with(datadir, &[])
     }
 
-    /// Fails unless the node comes to give every right answer. It may have to rebuild its index
-    /// first.
+    /// Fails unless the node eventually returns every expected result. It may have to rebuild its
+    /// index first.
     pub(super) fn expect_all_answers(&self, node: &Node) -> Result<(), String> {
         let deadline = Instant::now() + PATIENCE;
         loop {
@@ -129,13 +131,14 @@ impl Fixture {
         }
     }
 
-    /// Fails if the node gives a wrong answer, or an error that reveals its directory.
+    /// Fails if the node returns a wrong result, or an error that reveals its directory.
     pub(super) fn expect_no_wrong_answer(&self, node: &Node, datadir: &Path) -> Result<(), String> {
         let mut errors = self.errors_of(node)?.into_iter();
         errors.find(|error| error.contains(datadir.to_str().unwrap())).map_or(Ok(()), Err)
     }
 
-    /// Fails unless the result of a command names the last block, or that of the older copies.
+    /// Fails unless the result of a command names the head block, or the head of the older copies
+    /// if `is_older`.
     pub(super) fn expect_head(&self, result: &Value, is_older: bool) -> Result<(), String> {
         let head = if is_older { self.older_head } else { self.transactions.len() };
         if result["block"] == head && result["firstBlock"] == 1 {
@@ -205,7 +208,7 @@ impl Fixture {
     }
 
     fn record_answers(&mut self, node: &Node) {
-        let mut questions = vec![
+        let mut requests = vec![
             ("eth_chainId", vec![]),
             ("eth_blockNumber", vec![]),
             ("eth_getLogs", vec![json!({ "fromBlock": "0x0" })]),
@@ -214,7 +217,7 @@ impl Fixture {
             let receipt = self.ask(node, "eth_getTransactionReceipt", vec![json!(hash)]).unwrap();
             let number = &receipt["blockNumber"];
             let contract = self.key.address().create(nonce);
-            questions.extend([
+            requests.extend([
                 ("eth_getTransactionReceipt", vec![json!(hash)]),
                 ("eth_getBlockByHash", vec![receipt["blockHash"].clone(), json!(true)]),
                 ("eth_getBlockByNumber", vec![number.clone(), json!(false)]),
@@ -222,14 +225,15 @@ impl Fixture {
                 ("eth_getStorageAt", vec![json!(contract), json!("0x1"), json!("latest")]),
             ]);
         }
-        let answer = |(method, params): (&'static str, Vec<Value>)| {
+        let with_result = |(method, params): (&'static str, Vec<Value>)| {
             let result = self.ask(node, method, params.clone()).unwrap();
             (method, params, result)
         };
-        self.answers = questions.into_iter().map(answer).collect();
+        self.answers = requests.into_iter().map(with_result).collect();
     }
 
-    /// Returns the errors among the node's answers. Fails for a wrong answer.
+    /// Repeats the recorded calls and returns the errors among their responses. Fails on a wrong
+    /// result.
     fn errors_of(&self, node: &Node) -> Result<Vec<String>, String> {
         self.runtime.block_on(async {
             let client = client(&node.url);
@@ -261,7 +265,8 @@ impl Node {
     }
 }
 
-/// Returns the format whose name the checksum of a segment's table includes.
+/// Returns a segment's format number. The checksum of its table covers the format's name, so each
+/// name is tried.
 fn segment_format(path: &Path) -> Option<u8> {
     let content = fs::read(path).unwrap();
     let (rest, length) = content.split_last_chunk::<4>()?;

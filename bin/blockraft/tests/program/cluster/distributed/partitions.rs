@@ -1,4 +1,5 @@
-//! A devnet dispatches transactions by partition, and reports where each one ran.
+//! Tests that a devnet assigns transactions to members by partition, and reports where each one was
+//! executed.
 
 use crate::cluster::{
     distributed::{TOKEN, call_data, deployment, metric},
@@ -24,10 +25,10 @@ use std::{
 };
 
 const PATIENCE: Duration = Duration::from_secs(60);
-/// `slot[caller] += 1`
+/// Bytecode that performs `slot[caller] += 1`.
 const COUNTER: &str = "3354600101335500";
 
-/// A devnet with its banner as text.
+/// A devnet that prints its startup banner as text instead of JSON.
 struct TextDevnet {
     process: NodeProcess,
     banner: String,
@@ -74,7 +75,7 @@ fn contract_call(key: &PrivateKeySigner, nonce: u64, to: TxKind, input: Bytes) -
     signed(key, tx)
 }
 
-/// Sends transactions at once, and waits until all have succeeded.
+/// Sends transactions concurrently, and waits until all have succeeded.
 async fn send_all(client: &HttpClient, transactions: Vec<(B256, String)>) {
     let send = async |(hash, raw): (B256, String)| {
         call(client, "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
@@ -85,7 +86,8 @@ async fn send_all(client: &HttpClient, transactions: Vec<(B256, String)>) {
     }
 }
 
-/// The builds of a chain's blocks, collected before the members forget them.
+/// The builder id and build report of each block, by block number. They are collected during a test
+/// because members retain only recent ones.
 #[derive(Default)]
 struct Builds(BTreeMap<u64, (u64, BuildReport)>);
 
@@ -96,7 +98,8 @@ impl Builds {
         }
     }
 
-    /// Collects the builds up to the present head from every member, since each knows its own.
+    /// Collects the build reports up to the current head, and returns its number. Every member is
+    /// queried, since each knows only the blocks that it built.
     async fn update(&mut self, net: &Devnet) -> u64 {
         let head = block_number(&net.nodes[0].client()).await.unwrap();
         for node in &net.nodes {
@@ -109,20 +112,20 @@ impl Builds {
         head
     }
 
-    /// Returns the kept outcomes by member in the blocks above `after`, and how many of them are
-    /// not the builders' own.
+    /// Counts the kept execution outcomes in the blocks above `after`. Returns the count of each
+    /// member, and the total from members other than a block's builder.
     fn kept(&self, after: u64) -> ([u64; 3], u64) {
         let mut kept = [0; 3];
-        let mut of_followers = 0;
+        let mut follower_count = 0;
         for (builder, build) in self.0.range(after + 1..).map(|(_, build)| build) {
             for part in &build.parts {
                 let count = part.kept_count.unwrap();
                 assert!(count <= part.transaction_count, "{part:?}");
                 kept[part.node_id as usize - 1] += count;
-                of_followers += if part.node_id == *builder { 0 } else { count };
+                follower_count += if part.node_id == *builder { 0 } else { count };
             }
         }
-        (kept, of_followers)
+        (kept, follower_count)
     }
 }
 
@@ -245,22 +248,22 @@ async fn adaptive_scheduling_runs_transfers_on_the_leader_and_counts_no_probes_a
     let client = net.nodes[0].client();
     let (hash, raw) = transfer(&net.keys[0], 0, Address::repeat_byte(1));
     send_all(&client, vec![(hash, raw)]).await;
-    let builders = eventually("the builder's timeline", PATIENCE, async || {
+    let builder_timeline = eventually("the builder's timeline", PATIENCE, async || {
         let timelines = client.tx_timelines(hash).await.ok()?;
         timelines.into_iter().find(|timeline| Some(timeline.node_id) == timeline.builder_id)
     })
     .await;
-    let expected = (builders.builder_id, Some(LocalReason::Light));
-    assert_eq!((builders.executor_id, builders.local_reason), expected);
+    let expected = (builder_timeline.builder_id, Some(LocalReason::Light));
+    assert_eq!((builder_timeline.executor_id, builder_timeline.local_reason), expected);
 
-    // A block with enough transfers has the leader probe the others.
+    // A block with enough transfers makes the leader probe its peers.
     let sum = |name: &str| net.nodes.iter().map(|node| metric(&node.url, name)).sum::<u64>();
     let mut nonces = 0..0;
     eventually("a probe", PATIENCE, async || {
         nonces = nonces.end..nonces.end + 20;
-        let of_sender =
+        let transfers_of =
             |key| nonces.clone().map(move |nonce| transfer(key, nonce, Address::repeat_byte(1)));
-        send_all(&client, net.keys[1..].iter().flat_map(of_sender).collect()).await;
+        send_all(&client, net.keys[1..].iter().flat_map(transfers_of).collect()).await;
         (sum("blockraft_execution_probes_run_total") > 0).then_some(())
     })
     .await;
@@ -300,8 +303,8 @@ async fn share_during_upgrade(commit: &str) {
     assert_eq!(replay::serially(&net.node(3).datadir).transactions, nonces.iter().sum::<u64>());
 }
 
-/// Sends rounds of `count` payments from each sender with a nonce, until `leader` has kept outcomes
-/// of every member. No outcome may be stale or disputed.
+/// Sends rounds of `count` payments from each sender that has an entry in `nonces`, until `leader`
+/// has kept outcomes of every member. No outcome may be stale or disputed.
 async fn pay_until_all_members_execute(net: &Devnet, leader: u64, nonces: &mut [u64], count: u64) {
     let node = &net.nodes[leader as usize - 1];
     let client = node.client();

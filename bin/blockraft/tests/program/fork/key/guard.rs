@@ -12,7 +12,8 @@ use std::{collections::BTreeSet, fs, path::Path};
 
 const KEY: &str = "key-of-the-team";
 
-/// Public methods beside those of `rpc-spec/openrpc.json`, which every node serves.
+/// Methods that need no test key, in addition to those of `rpc-spec/openrpc.json`, which every node
+/// serves.
 const PUBLIC: &[&str] = &[
     "anvil_getBlobByHash",
     "anvil_getBlobsByTransactionHash",
@@ -36,7 +37,8 @@ const PUBLIC: &[&str] = &[
     "trace_transactionOpcodeGas",
 ];
 
-/// Adds every string of the sources below `path` that has the form of a method's name.
+/// Adds to `names` every string literal in the sources below `path` that looks like an RPC method
+/// name.
 fn collect_names(path: &Path, names: &mut BTreeSet<String>) {
     if path.is_dir() {
         let entries = fs::read_dir(path).unwrap();
@@ -49,21 +51,21 @@ fn collect_names(path: &Path, names: &mut BTreeSet<String>) {
 }
 
 /// Calls every method with too many parameters, so that none has an effect, and checks which ones
-/// ask for the key.
-async fn check_every_method(guest: &Client) {
+/// require the test key.
+async fn check_every_method(unauthenticated: &Client) {
     let mut names = BTreeSet::new();
     collect_names(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../../crates/rpc/src"), &mut names);
-    let document = guest.call("rpc.discover", json!([]));
+    let document = unauthenticated.call("rpc.discover", json!([]));
     let documented = document["methods"].as_array().unwrap().iter();
     let public: BTreeSet<&str> =
         documented.map(|method| method["name"].as_str().unwrap()).chain(PUBLIC.to_vec()).collect();
     let params = vec![Value::Null; 7];
     let call = |name| json!({ "jsonrpc": "2.0", "id": 1, "method": name, "params": params });
     let batch: Value = names.iter().map(call).collect();
-    let owner = guest.with_path(KEY);
-    let [with_key, without] =
-        [&owner, &guest.rpc].map(|client| client.post(&batch.to_string()).unwrap());
-    let url = format!("ws://127.0.0.1:{}", guest.port);
+    let authenticated = unauthenticated.with_path(KEY);
+    let [with_key, without_key] = [&authenticated, &unauthenticated.rpc]
+        .map(|client| client.post(&batch.to_string()).unwrap());
+    let url = format!("ws://127.0.0.1:{}", unauthenticated.port);
     let socket = WsClientBuilder::default().build(url).await.unwrap();
     let mut guarded_count = 0;
     for (index, name) in names.iter().enumerate() {
@@ -72,8 +74,8 @@ async fn check_every_method(guest: &Client) {
         }
         assert!(!with_key[index].to_string().contains("test key"), "{name} with the key");
         let responses = [
-            without[index].to_string(),
-            guest.post(&call(name).to_string()).unwrap().to_string(),
+            without_key[index].to_string(),
+            unauthenticated.post(&call(name).to_string()).unwrap().to_string(),
             format!("{:?}", socket.request::<Value, _>(name, params.clone()).await),
         ];
         let is_guarded = !public.contains(name.as_str());

@@ -19,16 +19,17 @@ pub(super) struct Undo {
 enum OldValue {
     Account(usize, AccountChange),
     SlotCount(usize, usize),
-    /// A slot's position and old value.
+    /// A storage slot's position in its account's list, and its old value.
     Slot(usize, usize, U256),
-    /// All slots, and whether the parent's storage was cleared before.
+    /// An account's written slots before its storage was cleared, and whether it had been cleared
+    /// already.
     Storage(usize, Vec<SlotChange>, bool),
 }
 
 impl Undo {
     #[inline]
-    pub(super) fn slot(&mut self, position: usize, at: usize, value: U256) {
-        self.log.push(OldValue::Slot(position, at, value));
+    pub(super) fn slot(&mut self, position: usize, slot_position: usize, value: U256) {
+        self.log.push(OldValue::Slot(position, slot_position, value));
     }
 
     pub(super) fn storage(&mut self, position: usize, storage: Vec<SlotChange>, is_wiped: bool) {
@@ -37,7 +38,7 @@ impl Undo {
 }
 
 impl Changes {
-    /// Starts a transaction.
+    /// Starts the undo log of a new transaction.
     #[inline]
     pub(in crate::state::commit_state) fn begin(&mut self) {
         self.undo.account_count = self.accounts.len();
@@ -45,8 +46,8 @@ impl Changes {
         self.undo.log.clear();
     }
 
-    /// Logs the present state of an account that was in the list before the transaction. To be
-    /// called before it is written.
+    /// Saves an account in the undo log if it was in the list before the transaction. It must be
+    /// called before the account is written.
     #[inline]
     pub(in crate::state::commit_state) fn log(
         &mut self,
@@ -60,7 +61,7 @@ impl Changes {
         self.undo.log.push(OldValue::SlotCount(position, account.storage.len()));
     }
 
-    /// Restores everything to what it was at [`Self::begin`].
+    /// Rolls back all writes since [`Self::begin`].
     #[cold]
     pub(in crate::state::commit_state) fn undo(&mut self) {
         let Undo { account_count, rewritten_count, log } = std::mem::take(&mut self.undo);
@@ -72,8 +73,8 @@ impl Changes {
                     let indexed = &mut self.notes[position].indexed;
                     *indexed = (*indexed).min(len as u32);
                 }
-                OldValue::Slot(position, at, value) => {
-                    self.accounts[position].storage[at].value = value;
+                OldValue::Slot(position, slot_position, value) => {
+                    self.accounts[position].storage[slot_position].value = value;
                 }
                 OldValue::Storage(position, storage, is_wiped) => {
                     let account = &mut self.accounts[position];
@@ -84,11 +85,12 @@ impl Changes {
         }
         self.rewritten_slots.truncate(rewritten_count);
         // New accounts stay in the list, reset to `Unchanged`.
-        for (account, note) in self.accounts.iter_mut().zip(&mut self.notes).skip(account_count) {
+        for (account, metadata) in self.accounts.iter_mut().zip(&mut self.notes).skip(account_count)
+        {
             account.change = AccountChange::Unchanged;
             account.storage_wiped = false;
             account.storage.clear();
-            *note = Note::default();
+            *metadata = Note::default();
         }
     }
 }

@@ -18,7 +18,7 @@ pub(crate) fn changes(state: &CallState, keeps_empty: bool) -> StateDiff {
 }
 
 fn change(address: Address, account: &DbAccount, keeps_empty: bool) -> Option<AccountDiff> {
-    let is_gone = match account.account_state {
+    let is_deleted = match account.account_state {
         // The account was only read.
         AccountState::None => return None,
         AccountState::NotExisting => true,
@@ -26,18 +26,18 @@ fn change(address: Address, account: &DbAccount, keeps_empty: bool) -> Option<Ac
             account.info.is_empty() && !keeps_empty
         }
     };
-    if is_gone {
+    if is_deleted {
         let change = AccountChange::Deleted;
         return Some(AccountDiff { address, change, storage_wiped: true, storage: Vec::new() });
     }
     let info = &account.info;
-    let now = Account { nonce: info.nonce, balance: info.balance, code_hash: info.code_hash };
+    let updated = Account { nonce: info.nonce, balance: info.balance, code_hash: info.code_hash };
     let slot = |(slot, value): (&_, &_)| SlotChange { slot: *slot, value: *value };
     let mut storage: Vec<SlotChange> = account.storage.iter().map(slot).collect();
     storage.sort_unstable_by_key(|change| change.slot);
     Some(AccountDiff {
         address,
-        change: AccountChange::Set(now),
+        change: AccountChange::Set(updated),
         storage_wiped: account.account_state == AccountState::StorageCleared,
         storage,
     })

@@ -8,17 +8,17 @@ use revm::{
     interpreter::{CallInputs, CallOutcome, CreateInputs, CreateOutcome},
 };
 
-/// Ether as a token (ERC-7528).
+/// The address that stands for ether in transfer logs (ERC-7528).
 const ETHER: Address = address!("eeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeee");
 
-/// `Transfer(address,address,uint256)`.
+/// The topic of the event `Transfer(address,address,uint256)`.
 const TRANSFER: B256 = b256!("ddf252ad1be2c89b69c2b068fc378daa952ba7f163c4a11628f55a4df523b3ef");
 
 /// The logs of a call. As in geth, reverted logs still consume their indexes, which leaves gaps in
 /// `logIndex`.
 #[derive(Debug, Default)]
 pub(super) struct NumberedLogs {
-    /// Each with its number in the call.
+    /// The logs that were not reverted, each with its index in the call.
     pub(super) kept: Vec<(usize, Log)>,
     /// Number of logs emitted, including reverted ones.
     pub(super) count: usize,
@@ -36,13 +36,13 @@ impl NumberedLogs {
     }
 }
 
-/// Collects logs in their order; a call that fails discards its own and those of the calls below
-/// it.
+/// An inspector that collects logs in order. A frame that fails discards its logs and those of its
+/// subcalls.
 #[derive(Debug, Default)]
 pub(super) struct CallLogs {
     with_transfers: bool,
     logs: NumberedLogs,
-    /// How many logs there were when each running call began.
+    /// The number of retained logs at the start of each active frame.
     begins: Vec<usize>,
 }
 
@@ -64,9 +64,9 @@ impl CallLogs {
     }
 
     fn end(&mut self, succeeded: bool) {
-        let begin = self.begins.pop().unwrap_or_default();
+        let frame_start = self.begins.pop().unwrap_or_default();
         if !succeeded {
-            self.logs.kept.truncate(begin);
+            self.logs.kept.truncate(frame_start);
         }
     }
 }
@@ -90,7 +90,7 @@ impl<CTX: ContextTr> Inspector<CTX> for CallLogs {
 
     fn create(&mut self, context: &mut CTX, inputs: &mut CreateInputs) -> Option<CreateOutcome> {
         self.begins.push(self.logs.kept.len());
-        // A state that cannot be read ends the call; the logs are then not used.
+        // A failed state read aborts the call, and the logs are then unused.
         if let Ok(creator) = context.journal_mut().load_account(inputs.caller()) {
             let created = inputs.created_address(creator.data.info.nonce);
             self.transfer(inputs.caller(), created, inputs.value());

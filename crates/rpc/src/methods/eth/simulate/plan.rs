@@ -1,4 +1,4 @@
-//! Which blocks a simulation has: their numbers, times and headers before they run.
+//! Plans the blocks of `eth_simulateV1`: their numbers, timestamps and headers before execution.
 
 use super::{BlockCalls, HeaderOverrides};
 use crate::{
@@ -15,10 +15,10 @@ use alloy_rpc_types_eth::BlockOverrides;
 use blockraft_execution::{BlockAttributes, next_header};
 use blockraft_primitives::{ChainSpec, limits::RPC_SIMULATED_BLOCK_COUNT_MAX};
 
-/// Seconds between two blocks of which the later names no time.
+/// Seconds between a simulated block and its parent, unless the request overrides its timestamp.
 const BLOCK_SECONDS: u64 = 12;
 
-/// A block to run, with the time that it has. Its number is the one after its parent's.
+/// A block to simulate, with its resolved timestamp. Its number follows its parent's.
 #[derive(Debug, Default)]
 pub(super) struct PlannedBlock {
     time: u64,
@@ -28,7 +28,8 @@ pub(super) struct PlannedBlock {
     pub(super) calls: Vec<TransactionArgs>,
 }
 
-/// Gives every block its place after `base`. Numbers that are left out become empty blocks.
+/// Assigns each requested block a number and a timestamp after `base`. Gaps in the numbers are
+/// filled with empty blocks.
 pub(super) fn plan(base: &Header, blocks: Vec<BlockCalls>) -> RpcResult<Vec<PlannedBlock>> {
     let mut planned: Vec<PlannedBlock> = Vec::with_capacity(blocks.len());
     let mut last_time = base.timestamp;
@@ -60,8 +61,8 @@ pub(super) fn plan(base: &Header, blocks: Vec<BlockCalls>) -> RpcResult<Vec<Plan
     Ok(planned)
 }
 
-fn number_after(last: u64, wanted: Option<U256>) -> RpcResult<u64> {
-    let number = wanted.map_or(last + 1, |number| number.saturating_to());
+fn number_after(last: u64, requested: Option<U256>) -> RpcResult<u64> {
+    let number = requested.map_or(last + 1, |number| number.saturating_to());
     if number <= last {
         let text = format!("block numbers must be in order: {number} <= {last}");
         return Err(RpcError::new(BLOCK_NUMBER_ORDER, text));
@@ -71,13 +72,13 @@ fn number_after(last: u64, wanted: Option<U256>) -> RpcResult<u64> {
 
 impl PlannedBlock {
     /// Builds the header fields that are known before execution. The fee recipient and gas limit
-    /// default to the parent's. The base fee is derived from the parent only if `base_fee_moves` is
-    /// set.
+    /// default to the parent's. The base fee is derived from the parent only if `derives_base_fee`
+    /// is set.
     pub(super) fn header(
         &self,
         spec: &ChainSpec,
         parent: &Sealed<Header>,
-        base_fee_moves: bool,
+        derives_base_fee: bool,
     ) -> Header {
         let overrides = &self.overrides;
         let attributes = BlockAttributes {
@@ -87,7 +88,7 @@ impl PlannedBlock {
             prev_randao: overrides.random.unwrap_or_default(),
             parent_beacon_block_root: overrides.beacon_root,
             withdrawals: self.withdrawals.to_vec(),
-            gasless: !base_fee_moves,
+            gasless: !derives_base_fee,
             ..BlockAttributes::default()
         };
         let mut header = next_header(spec, parent, &attributes);
@@ -95,8 +96,10 @@ impl PlannedBlock {
         if !header.difficulty.is_zero() {
             header.difficulty = overrides.difficulty.unwrap_or(parent.difficulty);
         }
-        if let (Some(base_fee), Some(wanted)) = (&mut header.base_fee_per_gas, overrides.base_fee) {
-            *base_fee = wanted.saturating_to::<U64>().to();
+        if let (Some(base_fee), Some(requested)) =
+            (&mut header.base_fee_per_gas, overrides.base_fee)
+        {
+            *base_fee = requested.saturating_to::<U64>().to();
         }
         header
     }

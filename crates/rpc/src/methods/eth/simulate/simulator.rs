@@ -1,4 +1,4 @@
-//! Runs simulated blocks, each on the state that the one before left.
+//! Executes the blocks of `eth_simulateV1`, each on the state left by the previous one.
 
 use super::{
     Options,
@@ -51,7 +51,7 @@ use revm::{
 };
 use std::sync::Arc;
 
-/// A simulation between two of its blocks.
+/// Executes simulated blocks in sequence, and holds the state between them.
 pub(super) struct Simulator<'a> {
     api: &'a Api,
     options: Options,
@@ -63,7 +63,7 @@ pub(super) struct Simulator<'a> {
     gas_left: u64,
 }
 
-/// The calls of a block that ran so far.
+/// The transactions, receipts and call results of a simulated block so far.
 #[derive(Default)]
 struct BlockResults {
     transactions: Vec<Transaction>,
@@ -114,41 +114,42 @@ impl<'a> Simulator<'a> {
     pub(super) fn run(&mut self, block: PlannedBlock) -> RpcResult<SimulatedBlock> {
         self.simulation.check_time()?;
         let spec = self.api.spec();
-        let base_fee_moves = self.options.validation && !self.api.is_gasless();
-        let mut header = block.header(&spec, &self.parent, base_fee_moves);
+        let derives_base_fee = self.options.validation && !self.api.is_gasless();
+        let mut header = block.header(&spec, &self.parent, derives_base_fee);
         let follows_head = self.parent.hash() == self.api.store.head().hash();
-        if base_fee_moves && follows_head && block.overrides.base_fee.is_none() {
-            // A test method may have set it.
+        if derives_base_fee && follows_head && block.overrides.base_fee.is_none() {
+            // A test method may have set the next base fee.
             header.base_fee_per_gas = self.api.next_base_fee().or(header.base_fee_per_gas);
         }
         self.prepare(&header, &block);
         let PlannedBlock { calls, withdrawals, state_overrides, .. } = block;
         self.simulation.override_state(state_overrides.unwrap_or_default())?;
         let accesses = header.block_access_list_hash.map(|_| AccessListBuilder::default());
-        let mut ran = BlockResults { accesses, ..BlockResults::default() };
-        self.begin_block(&header, &mut ran)?;
+        let mut results = BlockResults { accesses, ..BlockResults::default() };
+        self.begin_block(&header, &mut results)?;
         for call in calls {
-            self.call(&header, call.resolve()?, &mut ran)?;
+            self.call(&header, call.resolve()?, &mut results)?;
         }
-        let requests = self.end_block(&header, &mut ran, &withdrawals)?;
+        let requests = self.end_block(&header, &mut results, &withdrawals)?;
 
-        let (receipts_root, logs_bloom) = receipts_root_and_bloom(&ran.transactions, &ran.receipts);
+        let (receipts_root, logs_bloom) =
+            receipts_root_and_bloom(&results.transactions, &results.receipts);
         header.receipts_root = receipts_root;
         header.logs_bloom = logs_bloom;
-        header.gas_used = ran.gas_used.in_header();
-        header.block_access_list_hash = ran.take_access_list_hash();
+        header.gas_used = results.gas_used.in_header();
+        header.block_access_list_hash = results.take_access_list_hash();
         header.requests_hash = header.requests_hash.map(|_| requests.requests_hash());
-        let blob_gas = ran.transactions.iter().filter_map(|tx| tx.blob_gas_used()).sum();
+        let blob_gas = results.transactions.iter().filter_map(|tx| tx.blob_gas_used()).sum();
         header.blob_gas_used = header.blob_gas_used.map(|_| blob_gas);
-        let envelopes: Vec<_> = ran.transactions.iter().map(|tx| tx.inner()).collect();
+        let envelopes: Vec<_> = results.transactions.iter().map(|tx| tx.inner()).collect();
         header.transactions_root = calculate_transaction_root(&envelopes);
         header.state_root = self.state_root(header.number)?;
         let withdrawals = header.withdrawals_root.map(|_| withdrawals);
         self.parent = header.seal_slow();
-        Ok(answer(ran, self.parent.clone(), withdrawals, self.options))
+        Ok(answer(results, self.parent.clone(), withdrawals, self.options))
     }
 
-    /// The environment of a block's calls.
+    /// Sets up the EVM environment for a block's calls.
     fn prepare(&mut self, header: &Header, block: &PlannedBlock) {
         let simulation = &mut self.simulation;
         simulation.enter_block(header);
@@ -168,9 +169,9 @@ impl<'a> Simulator<'a> {
         simulation.state.cache.block_hashes.extend([parent]);
     }
 
-    fn begin_block(&mut self, header: &Header, ran: &mut BlockResults) -> RpcResult<()> {
+    fn begin_block(&mut self, header: &Header, results: &mut BlockResults) -> RpcResult<()> {
         let env = self.simulation.env.clone();
-        let state = ran.recorder(&mut self.simulation.state);
+        let state = results.recorder(&mut self.simulation.state);
         let mut evm = EthEvmFactory::default().create_evm(state, env);
         before_transactions(&self.api.spec(), &mut evm, header).map_err(RpcError::server)
     }
@@ -178,18 +179,18 @@ impl<'a> Simulator<'a> {
     fn end_block(
         &mut self,
         header: &Header,
-        ran: &mut BlockResults,
+        results: &mut BlockResults,
         withdrawals: &[Withdrawal],
     ) -> RpcResult<Requests> {
         let env = self.simulation.env.clone();
-        let receipts = std::mem::take(&mut ran.receipts);
-        let state = ran.recorder(&mut self.simulation.state);
+        let receipts = std::mem::take(&mut results.receipts);
+        let state = results.recorder(&mut self.simulation.state);
         let mut evm = EthEvmFactory::default().create_evm(state, env);
         let spec = self.api.spec();
         let rules = PostBlockRules::of(&spec, header);
         let requests = after_transactions(&spec, &mut evm, rules, &receipts, &[], withdrawals);
         drop(evm);
-        ran.receipts = receipts;
+        results.receipts = receipts;
         requests.map_err(RpcError::server)
     }
 
@@ -206,20 +207,20 @@ impl<'a> Simulator<'a> {
         &mut self,
         header: &Header,
         call: TransactionRequest,
-        ran: &mut BlockResults,
+        results: &mut BlockResults,
     ) -> RpcResult<()> {
-        let tx = self.transaction(header, call, &ran.gas_used)?;
-        let (result, logs) = self.transact(&tx, ran)?;
+        let tx = self.transaction(header, call, &results.gas_used)?;
+        let (result, logs) = self.transact(&tx, results)?;
         let gas_used = GasUsed::of(result.gas(), self.simulation.env.cfg_env.spec);
-        ran.gas_used += gas_used;
+        results.gas_used += gas_used;
         self.gas_left = self.gas_left.saturating_sub(gas_used.execution);
-        ran.results.push((call_result(&self.simulation, &result), logs));
-        ran.receipts.push(Receipt {
+        results.results.push((call_result(&self.simulation, &result), logs));
+        results.receipts.push(Receipt {
             status: self.status(header.number, result.is_success())?,
-            cumulative_gas_used: ran.gas_used.paid,
+            cumulative_gas_used: results.gas_used.paid,
             logs: result.into_logs(),
         });
-        ran.transactions.push(tx);
+        results.transactions.push(tx);
         Ok(())
     }
 
@@ -231,37 +232,37 @@ impl<'a> Simulator<'a> {
     ) -> RpcResult<(ExecutionResult, NumberedLogs)> {
         let Options { validation, trace_transfers, .. } = self.options;
         let mut env: TxEnv = tx.as_ref().to_tx_env();
-        let last_nonce = env.nonce == u64::MAX;
-        if last_nonce && validation {
+        let is_max_nonce = env.nonce == u64::MAX;
+        if is_max_nonce && validation {
             return Err(self.refusal(&InvalidTransaction::NonceOverflowInTransaction, &env));
         }
-        if last_nonce {
-            // The EVM never takes it; without validation, as in geth, nonces begin again after it.
+        if is_max_nonce {
+            // The EVM rejects the maximum nonce. Without validation it wraps to zero, as in geth.
             env.nonce = 0;
         }
         // A call without a gas price pays nothing, unless validation is requested.
         let is_free = tx.max_fee_per_gas() == 0 && tx.max_priority_fee_per_gas().unwrap_or(0) == 0;
         self.simulation.env.cfg_env.disable_base_fee = is_free && !validation;
-        // From Amsterdam on the EVM itself logs them (EIP-7708).
+        // From Amsterdam on the EVM itself logs value transfers (EIP-7708).
         let trace_transfers = trace_transfers && block.accesses.is_none();
         let mut inspector = (CallLogs::new(trace_transfers), self.simulation.stopper());
         let blob_price = self.simulation.env.block_env.blob_excess_gas_and_price;
         if !validation {
             self.simulation.waive_unpriced_blobs(&env);
         }
-        let ran = self.simulation.run_with::<DynInspector<'_>>(env.clone(), &mut inspector)?;
+        let executed = self.simulation.run_with::<DynInspector<'_>>(env.clone(), &mut inspector)?;
         self.simulation.env.block_env.blob_excess_gas_and_price = blob_price;
-        let mut ran = ran.map_err(|invalid| self.refusal(&invalid, &env))?;
-        if last_nonce && let Some(sender) = ran.state.get_mut(&env.caller) {
+        let mut executed = executed.map_err(|invalid| self.refusal(&invalid, &env))?;
+        if is_max_nonce && let Some(sender) = executed.state.get_mut(&env.caller) {
             sender.info.nonce = 0;
         }
-        block.recorder(&mut self.simulation.state).commit(ran.state);
+        block.recorder(&mut self.simulation.state).commit(executed.state);
         let logs = if block.accesses.is_some() {
-            NumberedLogs::of_receipt(ran.result.logs())
+            NumberedLogs::of_receipt(executed.result.logs())
         } else {
             inspector.0.into_logs()
         };
-        Ok((ran.result, logs))
+        Ok((executed.result, logs))
     }
 
     fn refusal(&self, invalid: &InvalidTransaction, tx: &TxEnv) -> RpcError {
@@ -272,7 +273,7 @@ impl<'a> Simulator<'a> {
         if matches!(code, INVALID_PARAMS | INTERNAL) { error } else { error.with_kind(invalid) }
     }
 
-    /// Before EIP-658 a receipt has a state root there.
+    /// Returns the status field of a receipt, which is a state root before EIP-658.
     fn status(&self, number: u64, is_success: bool) -> RpcResult<Eip658Value> {
         if self.api.spec().is_byzantium_active_at_block(number) {
             Ok(Eip658Value::Eip658(is_success))
@@ -291,9 +292,8 @@ impl<'a> Simulator<'a> {
         let sender = call.from.unwrap_or_default();
         let chain_id = self.api.spec().chain_id;
         let have = call.chain_id.unwrap_or(chain_id);
-        let want = chain_id;
-        if have != want {
-            let text = format!("chainId does not match node's (have={have}, want={want})");
+        if have != chain_id {
+            let text = format!("chainId does not match node's (have={have}, want={chain_id})");
             return Err(RpcError::server(text));
         }
         if !call.has_eip1559_fields()
@@ -350,9 +350,9 @@ impl<'a> Simulator<'a> {
     }
 }
 
-/// The result of a call without its logs, which name the block that it is in.
-fn call_result(simulation: &Simulation<'_>, ran: &ExecutionResult) -> SimCallResult {
-    let error = match ran {
+/// Returns the result of a call without its logs, which need the hash of the finished block.
+fn call_result(simulation: &Simulation<'_>, result: &ExecutionResult) -> SimCallResult {
+    let error = match result {
         ExecutionResult::Success { .. } => None,
         ExecutionResult::Revert { output, .. } => Some(SimulateError {
             code: REVERT,
@@ -365,38 +365,38 @@ fn call_result(simulation: &Simulation<'_>, ran: &ExecutionResult) -> SimCallRes
             data: None,
         }),
     };
-    let output = if ran.is_success() { ran.output().cloned() } else { None };
-    let gas = ran.gas();
+    let output = if result.is_success() { result.output().cloned() } else { None };
+    let gas = result.gas();
     SimCallResult {
         return_data: output.unwrap_or_default(),
         logs: Vec::new(),
         gas_used: gas.tx_gas_used(),
         max_used_gas: Some(gas.total_gas_spent().max(gas.floor_gas())),
-        status: ran.is_success(),
+        status: result.is_success(),
         error,
     }
 }
 
 fn answer(
-    ran: BlockResults,
+    block_results: BlockResults,
     header: Sealed<Header>,
     withdrawals: Option<Withdrawals>,
     options: Options,
 ) -> SimulatedBlock {
-    let BlockResults { transactions, receipts, results, .. } = ran;
+    let BlockResults { transactions, receipts, results, .. } = block_results;
     let block = SealedBlock { header, transactions, receipts, ommers: Vec::new(), withdrawals };
     let mut logs_before = 0;
     let located = |(index, (result, logs)): (usize, (SimCallResult, NumberedLogs))| {
         let first = logs_before;
         logs_before += logs.count;
-        let place = |(number, log)| convert::place(&block, index, first + number, log);
-        SimCallResult { logs: logs.kept.into_iter().map(place).collect(), ..result }
+        let to_rpc_log = |(number, log)| convert::place(&block, index, first + number, log);
+        SimCallResult { logs: logs.kept.into_iter().map(to_rpc_log).collect(), ..result }
     };
     let calls = results.into_iter().enumerate().map(located).collect();
     SimulatedBlock { inner: convert::block(&block, options.return_full_transactions), calls }
 }
 
-/// geth's code for a call that no block could include.
+/// Returns geth's error code for a call that no block could include.
 fn code(invalid: &InvalidTransaction) -> i32 {
     match invalid {
         InvalidTransaction::NonceTooLow { .. } => NONCE_TOO_LOW,

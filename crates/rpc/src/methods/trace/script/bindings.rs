@@ -1,7 +1,7 @@
 //! The JavaScript objects of geth's tracer API, which read a shared [`View`].
 
 use super::{
-    host::{Node, PipeError},
+    node_connection::{Node, PipeError},
     view::View,
 };
 use crate::methods::trace::{instruction::opcode_name, live_state::LiveState};
@@ -28,7 +28,7 @@ pub(super) struct Bindings<'js> {
     pub(super) frame_result: Object<'js>,
 }
 
-/// A value for a script.
+/// A value that is passed to a JavaScript tracer.
 pub(super) enum Output {
     Undefined,
     Bool(bool),
@@ -38,11 +38,11 @@ pub(super) enum Output {
     Bytes(Vec<u8>),
 }
 
-/// A function that a script can call. All have one type, so that the engine's glue code is
-/// instantiated once.
+/// A Rust function that a JavaScript tracer can call. All have one type, so that the engine's glue
+/// code is instantiated once.
 type Method = fn(&Call<'_, '_>) -> Result<Output>;
 
-/// One call of a [`Method`].
+/// The arguments and the context of a script's call to a [`Method`].
 ///
 /// Converting an argument can run the script, which can call another method. Methods therefore
 /// convert their arguments before they borrow the view.

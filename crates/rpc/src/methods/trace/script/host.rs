@@ -1,31 +1,21 @@
-//! The process that scripts run in.
+//! The script host: the child process in which JavaScript tracers run.
 
 use super::{
-    AccountAnswer, Job, Message, ScriptError, ScriptResult, memory_error_text, read_line,
-    tracer::ScriptTracer, write_line,
+    Job, Message, ScriptError, ScriptResult, memory_error_text, node_connection::Node,
+    tracer::ScriptTracer,
 };
 use crate::methods::{eth::evm::replace_precompiles, trace::hooks::HookInspector};
 use alloy_evm::{Evm, EvmEnv, EvmFactory, eth::EthEvmFactory};
-use alloy_primitives::{Address, B256, Bytes, U256};
 use blockraft_primitives::limits::SCRIPT_MEMORY_BYTES_MAX;
-use revm::{
-    DatabaseRef,
-    database::CacheDB,
-    database_interface::DBErrorMarker,
-    state::{AccountInfo, Bytecode},
-};
+use revm::database::CacheDB;
 use rquickjs::{Coerced, Context, Ctx, Runtime};
-use serde::{Serialize, de::DeserializeOwned};
 use serde_json::value::RawValue;
 use std::{
-    cell::RefCell,
-    fmt,
     io::{BufRead, Write},
     os::unix::process::parent_id,
-    rc::Rc,
 };
 
-/// The stack that a script may use. A deeper recursion throws a `RangeError`.
+/// Maximum stack size of a script, in bytes. A deeper recursion throws a `RangeError`.
 const STACK_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The start of the exception that QuickJS throws when an allocation fails.
 const OUT_OF_MEMORY: &str = "InternalError: out of memory";
@@ -33,7 +23,7 @@ const OUT_OF_MEMORY: &str = "InternalError: out of memory";
 /// Runs tracer scripts for the connected node until it disconnects. The caller sets the resource
 /// limits of the process.
 pub fn host_scripts(input: Box<dyn BufRead>, output: Box<dyn Write>) {
-    let node = Node(Rc::new(RefCell::new((input, output))));
+    let node = Node::new(input, output);
     while let Some(job) = node.receive::<Job>() {
         let message = match run(&node, &job) {
             Ok(result) => Message::Result(result),
@@ -88,67 +78,5 @@ fn describe_error(ctx: &Ctx<'_>, error: &rquickjs::Error) -> String {
         }
         Ok(Coerced(text)) if !text.starts_with(OUT_OF_MEMORY) => text,
         _ => memory_error_text(),
-    }
-}
-
-/// The connection to the node, which has the state.
-#[derive(Clone)]
-pub(super) struct Node(Rc<RefCell<Pipes>>);
-
-/// The streams from and to the node.
-type Pipes = (Box<dyn BufRead>, Box<dyn Write>);
-
-impl fmt::Debug for Node {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Node")
-    }
-}
-
-/// The node has stopped responding.
-#[derive(Debug, thiserror::Error)]
-#[error("the node is gone")]
-pub(super) struct PipeError;
-
-impl DBErrorMarker for PipeError {}
-
-impl Node {
-    fn receive<T: DeserializeOwned>(&self) -> Option<T> {
-        read_line(&mut self.0.borrow_mut().0)
-    }
-
-    fn send(&self, message: &impl Serialize) -> Result<(), PipeError> {
-        write_line(&mut self.0.borrow_mut().1, message).map_err(|_| PipeError)
-    }
-
-    fn ask<T: DeserializeOwned>(&self, question: Message) -> Result<T, PipeError> {
-        self.send(&question)?;
-        self.receive().ok_or(PipeError)
-    }
-}
-
-impl DatabaseRef for Node {
-    type Error = PipeError;
-
-    fn basic_ref(&self, address: Address) -> Result<Option<AccountInfo>, PipeError> {
-        let account: AccountAnswer = self.ask(Message::Account(address))?;
-        Ok(account.map(|(balance, nonce, code_hash)| AccountInfo {
-            balance,
-            nonce,
-            code_hash,
-            code: None,
-            ..AccountInfo::default()
-        }))
-    }
-
-    fn code_by_hash_ref(&self, code_hash: B256) -> Result<Bytecode, PipeError> {
-        self.ask::<Bytes>(Message::Code(code_hash)).map(Bytecode::new_raw)
-    }
-
-    fn storage_ref(&self, address: Address, slot: U256) -> Result<U256, PipeError> {
-        self.ask(Message::Storage(address, slot))
-    }
-
-    fn block_hash_ref(&self, number: u64) -> Result<B256, PipeError> {
-        self.ask(Message::BlockHash(number))
     }
 }

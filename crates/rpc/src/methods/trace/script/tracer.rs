@@ -3,7 +3,7 @@
 use super::{
     Job,
     bindings::{Bindings, Output},
-    host::Node,
+    node_connection::Node,
     view::View,
 };
 use crate::methods::trace::{

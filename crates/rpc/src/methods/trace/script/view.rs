@@ -3,7 +3,7 @@
 //! The functions that a script calls outlive any borrow of the EVM, so they share an owned [`View`]
 //! with the tracer.
 
-use super::host::Node;
+use super::node_connection::Node;
 use crate::methods::trace::{
     hooks::{Frame, FrameResult},
     instruction::Instruction,
@@ -56,8 +56,8 @@ pub(super) struct Step {
     pub(super) overwritten_accounts: Vec<(Address, Option<AccountInfo>)>,
 }
 
-/// The memory before an instruction, read after it: the interpreter's buffer, and a copy of the
-/// bytes that were overwritten.
+/// The EVM memory as it was before an instruction. It is read afterwards, from the interpreter's
+/// buffer and a copy of the overwritten bytes.
 #[derive(Default)]
 pub(super) struct Memory {
     buffer: Option<SharedMemory>,

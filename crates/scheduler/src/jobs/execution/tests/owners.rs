@@ -27,12 +27,12 @@ fn run_block(
     loop {
         let (from, event) = match commands.pop_front() {
             Some((_, Send { to, unit })) => (to, respond(to, &unit)),
-            Some((_, RunOwn { job, share, part })) => {
-                executors.extend(part.into_iter().map(|index| (index, 1)));
+            Some((_, RunOwn { job, share, part: indices })) => {
+                executors.extend(indices.into_iter().map(|index| (index, 1)));
                 (1, Some(JobEvent::OwnDone { job, share, took_us: 10 }))
             }
-            Some((from, Keep { part, .. })) => {
-                executors.extend(part.into_iter().map(|index| (index, from)));
+            Some((from, Keep { part: indices, .. })) => {
+                executors.extend(indices.into_iter().map(|index| (index, from)));
                 continue;
             }
             Some((_, RunAlone { .. })) => {
@@ -67,7 +67,7 @@ fn owners(tracker: &JobTracker) -> BTreeSet<NodeId> {
     tracker.map().unwrap().owners().iter().copied().collect()
 }
 
-/// The owner of each transaction of a block in the tracker's present map.
+/// Returns the owner of each transaction's sender in the tracker's current partition map.
 fn by_map(tracker: &JobTracker, count: u64) -> BTreeMap<usize, NodeId> {
     let owner = |from| tracker.map().unwrap().owner(PartitionId::of(sender(from)));
     (0..count).map(owner).enumerate().collect()
@@ -167,11 +167,11 @@ fn units_ask_for_legacy_outcomes_until_the_cluster_version_is_raised() {
         // The empty block sends probes.
         for work in [work(4, 9, 60), payload_work(9, 60), work(4, 9, 0)] {
             let commands = leader(1).begin(Micros(0), BlockWork { version, ..work });
-            let asked = commands.iter().filter_map(|command| match command {
+            let requested = commands.iter().filter_map(|command| match command {
                 Send { unit, .. } => Some(unit.id.job.has_legacy_outcomes()),
                 _ => None,
             });
-            assert_eq!(asked.collect::<Vec<_>>(), [is_legacy; 2], "{version:?}");
+            assert_eq!(requested.collect::<Vec<_>>(), [is_legacy; 2], "{version:?}");
         }
     }
 }

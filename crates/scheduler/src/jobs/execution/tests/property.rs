@@ -1,9 +1,10 @@
-//! A leader and its executors with a network that delays, reorders, repeats and loses, on a chain
-//! that moves, under leaders that change.
+//! Property test of a leader and its executors. The network delays, reorders, duplicates and loses
+//! messages, while the chain advances and the leadership changes.
 
 use super::{super::*, CLUSTER, OPEN_US_MAX, job_id, pool_work, role_event, work};
 use crate::{
-    jobs::{JobEvent, JobId},
+    job_id::JobId,
+    jobs::JobEvent,
     units::{ExecutorPosition, Unit, UnitAnswer, UnitDecision, UnitGuard, UnitRefusalReply},
 };
 use alloy_primitives::Bytes;
@@ -14,17 +15,18 @@ const OTHERS: [NodeId; 3] = [2, 3, 4];
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// The leader builds the next block; the last one is applied everywhere but on these.
+    /// The leader builds the next block; all members except `laggards` have applied the previous
+    /// one.
     Build { laggards: Vec<NodeId> },
-    /// The leader has run a share of this job, or says so of an earlier one.
+    /// The leader reports a finished share of the current job, or of an earlier one.
     OwnRun { late: u64, took_us: u64 },
-    /// The leader notices that it has applied the block before.
+    /// The leader notices that it has applied the previous block.
     Applied,
     /// This number of microseconds passes.
     Pass(u64),
     /// A message in flight arrives; it may stay in flight too.
     Deliver { which: prop::sample::Index, repeated: bool },
-    /// A message in flight is lost, and the sender may hear of that.
+    /// A message in flight is lost, and the sender may be notified.
     Lose { which: prop::sample::Index, told: bool },
     /// The leader is deposed, and elected in a later term.
     Election,
@@ -32,15 +34,15 @@ enum Step {
 
 fn step() -> impl Strategy<Value = Step> {
     let laggards = prop::collection::vec(prop::sample::select(OTHERS.to_vec()), 0..2);
-    let which = || any::<prop::sample::Index>();
+    let message_index = || any::<prop::sample::Index>();
     prop_oneof![
         2 => laggards.prop_map(|laggards| Step::Build { laggards }),
-        2 => (0..2u64, 0..2_000_000u64).prop_map(|(late, took_us)| Step::OwnRun { late, took_us }),
+        2 => (0..2u64, 0..2_000_000u64).prop_map(|(jobs_ago, elapsed_us)| Step::OwnRun { late: jobs_ago, took_us: elapsed_us }),
         2 => Just(Step::Applied),
         4 => (0..80_000u64).prop_map(Step::Pass),
-        8 => (which(), prop::bool::weighted(0.2))
-            .prop_map(|(which, repeated)| Step::Deliver { which, repeated }),
-        2 => (which(), any::<bool>()).prop_map(|(which, told)| Step::Lose { which, told }),
+        8 => (message_index(), prop::bool::weighted(0.2))
+            .prop_map(|(message_index, is_duplicated)| Step::Deliver { which: message_index, repeated: is_duplicated }),
+        2 => (message_index(), any::<bool>()).prop_map(|(message_index, is_reported)| Step::Lose { which: message_index, told: is_reported }),
         1 => Just(Step::Election),
     ]
 }
@@ -74,28 +76,28 @@ struct SharedJob {
     count: usize,
     kept: BTreeSet<usize>,
     own: BTreeSet<usize>,
-    /// The leader's shares that it has not told of, and since when there are none.
+    /// The leader's shares that it has not yet reported as finished.
     at_work: VecDeque<u32>,
+    /// The time since which the leader has had no running share.
     idle_since: Option<Micros>,
 }
 
 fn hash_at(height: u64) -> B256 {
-    // As `work` names the parent of the block after it.
+    // This matches the parent hash that the test block at the next height has.
     B256::with_last_byte((height + 1) as u8)
 }
 
-/// Returns the deterministic result of running a unit on any member.
+/// Returns the deterministic result of running a work unit on any member.
 fn digest(unit: &Unit) -> Bytes {
-    let of =
-        (unit.id.fence.parent, pool_work(unit).transactions.iter().map(|id| id.0).sum::<u64>());
-    [of.0.as_slice(), &of.1.to_be_bytes()].concat().into()
+    let id_sum: u64 = pool_work(unit).transactions.iter().map(|id| id.0).sum();
+    [unit.id.fence.parent.as_slice(), &id_sum.to_be_bytes()].concat().into()
 }
 
 impl World {
     fn new() -> Self {
         let mut tracker = JobTracker::new(1, CLUSTER, 1, Distribution::Auto);
         tracker.step(Micros(0), role_event(1, &OTHERS));
-        // So heavy that each has several shares of a block.
+        // The calls are so heavy that each member has several shares of a block.
         let gas_used = (0..600).map(|index| (index, 1_500_000)).collect();
         let feedback = BlockFeedback { gas_used, ..BlockFeedback::default() };
         tracker.learn(&work(1, 1, 600).transactions, &feedback);
@@ -150,8 +152,8 @@ impl World {
             JobCommand::Keep { job, share, part: indices, result: outcomes } => {
                 let open = self.open.as_mut().expect("kept while nothing is open");
                 assert_eq!(open.job, job, "kept for another job");
-                let name = |unit: &&Unit| (unit.id.job, unit.id.share) == (job, share);
-                let unit = self.units.iter().find(name).expect("outcomes of a unit");
+                let is_same_share = |unit: &&Unit| (unit.id.job, unit.id.share) == (job, share);
+                let unit = self.units.iter().find(is_same_share).expect("outcomes of a unit");
                 assert_eq!(outcomes, digest(unit), "outcomes of another unit");
                 assert_eq!(
                     (unit.id.fence.term, unit.id.fence.height),
@@ -187,20 +189,20 @@ impl World {
         self.now = end;
     }
 
-    /// The leader has run the first of its shares of an earlier job; 0 is the current one.
-    fn own_run(&mut self, late: u64, took_us: u64) {
+    /// Reports the leader's next share as finished, for the job `jobs_ago` before the current one.
+    fn own_run(&mut self, jobs_ago: u64, elapsed_us: u64) {
         let Some(open) = &mut self.open else { return };
-        let Some(job) = open.job.0.checked_sub(late) else { return };
-        let share = if late > 0 { Some(0) } else { open.at_work.pop_front() };
+        let Some(job) = open.job.0.checked_sub(jobs_ago) else { return };
+        let share = if jobs_ago > 0 { Some(0) } else { open.at_work.pop_front() };
         if open.at_work.is_empty() {
             open.idle_since.get_or_insert(self.now);
         }
         if let Some(share) = share {
-            self.event(JobEvent::OwnDone { job: job_id(job), share, took_us });
+            self.event(JobEvent::OwnDone { job: job_id(job), share, took_us: elapsed_us });
         }
     }
 
-    /// Finishes the leader's own shares, then waits for missing answers until the job's deadline.
+    /// Finishes the leader's own shares, then waits for missing results until the job's deadline.
     fn end(&mut self) {
         while self.open.as_ref().is_some_and(|open| !open.at_work.is_empty()) {
             self.pass(1_000);
@@ -229,8 +231,8 @@ impl World {
         match message {
             Message::Reply(event) => self.event(event),
             Message::Order { to, unit } => {
-                let reply = self.execute(to, &unit);
-                self.network.push(Message::Reply(reply));
+                let response = self.execute(to, &unit);
+                self.network.push(Message::Reply(response));
             }
         }
     }
@@ -267,18 +269,22 @@ impl World {
     fn run(&mut self, step: Step) {
         match step {
             Step::Build { laggards } => self.build(&laggards),
-            Step::OwnRun { late, took_us } => self.own_run(late, took_us),
+            Step::OwnRun { late: jobs_ago, took_us: elapsed_us } => {
+                self.own_run(jobs_ago, elapsed_us)
+            }
             Step::Applied => self.event(JobEvent::Applied { height: self.height }),
             Step::Pass(micros) => self.pass(micros),
-            Step::Deliver { which, repeated } if !self.network.is_empty() => {
-                let at = which.index(self.network.len());
+            Step::Deliver { which: message_index, repeated: is_duplicated }
+                if !self.network.is_empty() =>
+            {
+                let at = message_index.index(self.network.len());
                 let message =
-                    if repeated { self.network[at].clone() } else { self.network.remove(at) };
+                    if is_duplicated { self.network[at].clone() } else { self.network.remove(at) };
                 self.deliver(message);
             }
-            Step::Lose { which, told } if !self.network.is_empty() => {
-                let message = self.network.remove(which.index(self.network.len()));
-                if let (Message::Order { to, unit }, true) = (message, told) {
+            Step::Lose { which: message_index, told: is_reported } if !self.network.is_empty() => {
+                let message = self.network.remove(message_index.index(self.network.len()));
+                if is_reported && let Message::Order { to, unit } = message {
                     self.event(JobEvent::Lost { to, unit: unit.id });
                 }
             }

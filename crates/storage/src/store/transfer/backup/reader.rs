@@ -2,15 +2,16 @@
 
 use super::{
     Meter, Verified,
+    manifest::{self, FileList},
+    part_sequence::Backup,
     verify::{verify_files, verify_stream},
 };
 use crate::{
     PendingFile, StorageError, Store,
-    error::{blame, damaged},
+    error::damaged,
     migrate::snapshot,
     store::transfer::{
         Part, Plan, Progress, Staged, TransferError,
-        folder::{self, FileList},
         part_file::{Format, Input, PartReader},
     },
 };
@@ -27,6 +28,7 @@ pub struct BackupReader {
     content: Content,
 }
 
+/// The content of an opened backup, by format.
 enum Content {
     Parts(Box<Backup>),
     /// A snapshot file of an earlier release.
@@ -34,10 +36,10 @@ enum Content {
 }
 
 impl BackupReader {
-    /// Opens a file or a folder.
+    /// Opens a backup file or folder.
     pub fn open(path: &Path) -> Result<Self, StorageError> {
         if path.is_dir() {
-            let content = Content::Parts(Box::new(Backup::from_files(folder::files(path)?)?));
+            let content = Content::Parts(Box::new(Backup::from_files(manifest::files(path)?)?));
             return Ok(Self { path: path.to_owned(), content });
         }
         // A named pipe cannot be opened a second time.
@@ -70,7 +72,7 @@ impl BackupReader {
     }
 
     /// Reads the whole backup and checks its checksums, its chain of blocks and its state roots.
-    /// Writes nothing. `genesis` stands in for the one that the backup lacks.
+    /// Writes nothing. `genesis` is used if the backup contains none.
     ///
     /// # Errors
     /// The backup cannot be restored.
@@ -101,99 +103,17 @@ impl fmt::Debug for BackupReader {
     }
 }
 
-/// Reads the parts of a backup in order.
-#[derive(Debug)]
-pub(crate) struct Backup {
-    pub(crate) plan: Plan,
-    pub(super) genesis: Option<ClusterGenesis>,
-    /// `None` for a stream.
-    files: Option<FileList>,
-    /// The position of `file` in `files`.
-    index: usize,
-    file: PartReader,
-}
-
 impl Backup {
-    /// Opens a file or a folder; `None` for a snapshot file of an earlier release.
+    /// Opens a backup file or folder. Returns `None` for a snapshot file of an earlier release.
     pub(crate) fn open(path: &Path) -> Result<Option<Self>, StorageError> {
         Ok(match BackupReader::open(path)?.content {
             Content::Parts(backup) => Some(*backup),
             Content::Snapshot(_) => None,
         })
     }
-
-    /// Opens a file of parts.
-    pub(super) fn open_file(path: &Path) -> Result<Self, StorageError> {
-        Self::from_files(FileList::single(path))
-    }
-
-    /// Opens the files of a backup.
-    pub(crate) fn from_files(files: FileList) -> Result<Self, StorageError> {
-        Self::begin(files.open(0)?, Some(files), true)
-    }
-
-    /// Opens the same files again, without parsing the genesis. Returns `None` for a stream.
-    pub(super) fn reopen(&self) -> Result<Option<Self>, StorageError> {
-        let reopen = |files: FileList| Self::begin(files.open(0)?, Some(files), false);
-        self.files.clone().map(reopen).transpose()
-    }
-
-    fn begin(
-        mut file: PartReader,
-        files: Option<FileList>,
-        parses_genesis: bool,
-    ) -> Result<Self, StorageError> {
-        let genesis = if parses_genesis { file.genesis()? } else { None };
-        let mut index = 0;
-        let Some(Part::Plan(mut plan)) = next_part(&mut file, &mut index, files.as_ref())? else {
-            return Err(damaged(file.path(), "the first part of the backup is missing"));
-        };
-        if let Some(first_block) = files.as_ref().and_then(|files| files.first_block) {
-            plan.first_block = first_block;
-        }
-        Ok(Self { plan, genesis, files, index, file })
-    }
-
-    /// Returns the next part; `None` after the last.
-    pub(crate) fn next(&mut self) -> Result<Option<Part>, StorageError> {
-        next_part(&mut self.file, &mut self.index, self.files.as_ref())
-    }
-
-    /// Attributes malformed content to the file that was read last.
-    pub(super) fn blame(&self, error: StorageError) -> StorageError {
-        blame(self.file.path(), error)
-    }
-}
-
-fn next_part(
-    file: &mut PartReader,
-    index: &mut usize,
-    files: Option<&FileList>,
-) -> Result<Option<Part>, StorageError> {
-    loop {
-        if let Some(part) = file.next()? {
-            return Ok(Some(part));
-        }
-        let Some(files) = files else { return Ok(None) };
-        files.check_digest(*index, file)?;
-        if *index + 1 == files.count() {
-            return Ok(None);
-        }
-        *index += 1;
-        *file = files.open(*index)?;
-    }
 }
 
 impl Store {
-    /// Builds a generation from the backup at `path`, see [`Self::stage_from`].
-    pub fn stage_backup(
-        &self,
-        path: &Path,
-        progress: &mut dyn FnMut(Progress),
-    ) -> Result<Staged, StorageError> {
-        self.stage_from(BackupReader::open(path)?, progress)
-    }
-
     /// Builds a generation from a backup. The store itself does not change.
     ///
     /// # Errors

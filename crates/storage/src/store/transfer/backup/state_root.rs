@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, ops::Range};
 
 /// The number of partitions of the state.
 const PARTITIONS: usize = 256;
-/// The memory of a changed account, in slots.
+/// The memory that a changed account takes, as a number of slots.
 const ACCOUNT_WEIGHT: usize = 2;
 
 /// The merged diffs of consecutive blocks, for a range of partitions.
@@ -24,13 +24,15 @@ pub(super) struct Changes {
     keys_max: usize,
 }
 
+/// The merged changes to one account and its storage.
 #[derive(Debug, Default)]
 struct AccountChanges {
-    /// `None` if only slots changed; `Some(None)` if the account was deleted.
+    /// The account's new value: `None` if only slots changed; `Some(None)` if the account was
+    /// deleted.
     account: Option<Option<Account>>,
-    /// Whether the slots of the earlier state are gone.
+    /// Whether the account's storage from the base state was wiped.
     is_wiped: bool,
-    /// By hashed slot. A later entry overrides an earlier one.
+    /// The new values, by hashed slot. A later entry overrides an earlier one.
     slots: Vec<(B256, U256)>,
     /// The length of `slots` after the last compaction.
     compacted_len: usize,
@@ -40,10 +42,10 @@ impl AccountChanges {
     /// Sorts the slots in descending order, and keeps the last value of each.
     fn compact(&mut self) {
         self.slots.sort_by(|(a, _), (b, _)| b.cmp(a));
-        self.slots.dedup_by(|later, kept| {
-            let is_same = later.0 == kept.0;
+        self.slots.dedup_by(|later, earlier| {
+            let is_same = later.0 == earlier.0;
             if is_same {
-                kept.1 = later.1;
+                earlier.1 = later.1;
             }
             is_same
         });
@@ -63,7 +65,7 @@ impl Changes {
         Self { partitions: first..PARTITIONS, accounts: BTreeMap::new(), keys: 0, keys_max }
     }
 
-    /// Returns an empty collection for the partitions behind these; `None` if there are none.
+    /// Returns an empty collection for the partitions after these; `None` if there are none.
     pub(super) fn following(&self) -> Option<Self> {
         let end = self.partitions.end;
         (end < PARTITIONS).then(|| Self::new(end, self.keys_max))
@@ -89,7 +91,7 @@ impl Changes {
                 AccountChange::Deleted => entry.account = Some(None),
                 AccountChange::Set(account) => entry.account = Some(Some(account)),
             }
-            let values = change.storage.iter().map(|at| at.value);
+            let values = change.storage.iter().map(|slot_change| slot_change.value);
             entry.slots.extend(values.zip(&mut slots).map(|(value, key)| (key, value)));
             if entry.slots.len() > 2 * entry.compacted_len {
                 entry.compact();
@@ -106,14 +108,14 @@ impl Changes {
     }
 }
 
-/// Hashes the partitions of some [`Changes`], applied to a state that arrives in the order of its
-/// keys.
+/// Computes the subtrie roots of a range of partitions, from a base state that arrives in key order
+/// with [`Changes`] applied on top.
 #[derive(Debug)]
 pub(super) struct StateHasher {
     changes: Changes,
     /// The roots of the finished partitions.
     roots: Vec<SubtrieRoot>,
-    /// The partition after those.
+    /// Computes the root of the current partition.
     stream: RootStream,
     /// The account whose slots are arriving, with its remaining changes.
     open: Option<(B256, AccountChanges)>,
@@ -163,11 +165,11 @@ impl StateHasher {
         }
         if !changes.is_wiped && changes.account.flatten().is_some() {
             for (key, slot) in keys.iter().zip(&stored.storage) {
-                while let Some(lower) = changes.pop_slot(|changed| changed < key) {
-                    self.add_slot(lower)?;
+                while let Some((lower_key, value)) = changes.pop_slot(|changed| changed < key) {
+                    self.add_slot(lower_key, value)?;
                 }
                 let changed = changes.pop_slot(|changed| changed == key);
-                self.add_slot(changed.unwrap_or((*key, slot.value)))?;
+                self.add_slot(*key, changed.map_or(slot.value, |(_, value)| value))?;
             }
         }
         self.open = Some((hashed, changes));
@@ -189,15 +191,15 @@ impl StateHasher {
             next.is_none_or(|next| first < next).then(|| (first, self.begin_account(first)))
         }) {
             let Some(account) = changes.account.flatten() else { continue };
-            while let Some(slot) = changes.slots.pop() {
-                self.add_slot(slot)?;
+            while let Some((key, value)) = changes.slots.pop() {
+                self.add_slot(key, value)?;
             }
             self.stream.add_account(hashed, &account)?;
         }
         Ok(())
     }
 
-    fn add_slot(&mut self, (key, value): (B256, U256)) -> Result<(), TrieError> {
+    fn add_slot(&mut self, key: B256, value: U256) -> Result<(), TrieError> {
         if value.is_zero() { Ok(()) } else { self.stream.add_slot(key, value) }
     }
 
@@ -220,7 +222,9 @@ fn hash_keys<'a>(
     let mut accounts: Vec<_> = hashes.into_iter().zip(&diff.accounts).collect();
     accounts.retain(|(hashed, _)| partitions.contains(&hashed[0].into()));
     let slots: Vec<_> = accounts.iter().flat_map(|(_, account)| &account.storage).collect();
-    let slots = hash_all(&slots, |at, out| out.extend_from_slice(&at.slot.to_be_bytes::<32>()));
+    let slots = hash_all(&slots, |slot_change, out| {
+        out.extend_from_slice(&slot_change.slot.to_be_bytes::<32>())
+    });
     (accounts, slots)
 }
 

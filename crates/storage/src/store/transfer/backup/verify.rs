@@ -1,12 +1,13 @@
 //! Checks that a backup can be restored, without writing anything.
 //!
 //! The first pass checks the order of the parts, the chain of blocks, the position, and the state
-//! root at the base block. It also merges the diffs, which come behind the state. A second pass
+//! root at the base block. It also merges the diffs, which follow the state. A second pass
 //! hashes the state with these diffs applied, for the root at the last block. Diffs that do not fit
 //! into memory take further passes, each for a range of partitions.
 
 use super::{
-    Backup, Meter,
+    Meter,
+    part_sequence::Backup,
     state_root::{Changes, StateHasher},
 };
 use crate::{
@@ -24,21 +25,22 @@ use blockraft_primitives::{
 use blockraft_trie::{SubtrieRoot, assemble_root};
 use std::{fmt::Display, path::Path, sync::mpsc::Receiver};
 
-/// Changed slots that one pass holds in memory, at about 75 bytes each. An account counts as two.
+/// Maximum number of changed slots that one pass holds in memory, at about 75 bytes each. An
+/// account counts as two.
 const CHANGED_KEY_COUNT_MAX: usize = 1 << 22;
-/// The largest state of a stream that is kept in memory for the second pass.
+/// Maximum size of a streamed backup's state that is buffered in memory for the second pass.
 const RETAINED_STATE_BYTES_MAX: usize = 256 << 20;
 
-/// The content of a backup that has passed its checks.
+/// A summary of a backup that has passed verification.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Verified {
     /// The hash of the genesis block.
     pub genesis: B256,
-    /// The first block in it after the genesis block.
+    /// The first block in the backup after the genesis block.
     pub first_block: u64,
-    /// The last block in it.
+    /// The last block in the backup.
     pub head: BlockId,
-    /// The last log entry that its state has applied.
+    /// The last log entry that the backed-up state has applied.
     pub applied: Option<LogPosition>,
     /// The last block whose state root was recomputed. It is below the head for a large stream,
     /// which can be read only once, and `None` where the backup's format or a missing genesis
@@ -47,7 +49,7 @@ pub struct Verified {
 }
 
 impl Verified {
-    /// Describes a snapshot file of an earlier release whose hash is right.
+    /// Describes a snapshot file of an earlier release whose hash has been verified.
     pub(super) fn of_snapshot(
         meta: &ChainMeta,
         genesis: Option<&ClusterGenesis>,
@@ -64,7 +66,7 @@ impl Verified {
 }
 
 /// Verifies a backup in files, which it reads once for each pass.
-pub(crate) fn verify_files(
+pub(super) fn verify_files(
     mut backup: Backup,
     genesis: Option<&ClusterGenesis>,
     meter: &mut Meter<'_>,
@@ -100,12 +102,12 @@ pub(super) fn later_passes(
     meter: &mut Meter<'_>,
 ) -> Result<(), StorageError> {
     while let Some(mut pass) = next {
-        let mut again = backup.reopen()?.ok_or_else(unexpected_part)?;
+        let mut reopened = backup.reopen()?.ok_or_else(unexpected_part)?;
         while pass.needs_parts()
-            && let Some(part) = again.next()?
+            && let Some(part) = reopened.next()?
         {
             meter.add(&part);
-            pass.add(&part).map_err(|error| again.blame(error))?;
+            pass.add(&part).map_err(|error| reopened.blame(error))?;
         }
         next = pass.finish()?;
     }
@@ -147,8 +149,8 @@ fn first_pass(
     meter: &mut Meter<'_>,
     after_part: &mut dyn FnMut(Part),
 ) -> Result<(Verified, Option<RootPass>), StorageError> {
-    let own = backup.genesis.take();
-    let mut verifier = Verifier::new(backup.plan, own.as_ref().or(genesis))?;
+    let embedded = backup.genesis.take();
+    let mut verifier = Verifier::new(backup.plan, embedded.as_ref().or(genesis))?;
     meter.continue_at(backup.plan.first_block);
     while let Some(part) = backup.next()? {
         meter.add(&part);
@@ -158,7 +160,8 @@ fn first_pass(
     verifier.finish().map_err(|error| backup.blame(error))
 }
 
-/// The first pass, over the parts behind the plan.
+/// The first pass of a backup's verification. It checks the parts that follow the plan, and the
+/// state root at the base block.
 pub(super) struct Verifier<'a> {
     plan: Plan,
     genesis: Option<&'a ClusterGenesis>,
@@ -275,8 +278,8 @@ impl<'a> Verifier<'a> {
     }
 }
 
-/// A later pass: it hashes some partitions of the state at the last block, and merges the diffs for
-/// the next pass.
+/// A later pass of a backup's verification. It hashes some partitions of the state at the last
+/// block, and merges the diffs for the next pass.
 pub(super) struct RootPass {
     hasher: StateHasher,
     following: Option<Changes>,

@@ -1,5 +1,5 @@
-//! Seeds a download from the member's own database, so that it fetches only missing data and keeps
-//! its history.
+//! Seeds a download from the member's local database, so that it fetches only missing data and
+//! retains its history.
 //!
 //! The tables are copied locally and the segments are linked. The generation in use stays untouched
 //! until the new one is verified.
@@ -16,32 +16,33 @@ use crate::{
 };
 use blockraft_primitives::{AppliedPosition, limits::LEADER_DISK_BYTES_MIN};
 
-/// The part of its own database that a member keeps in a download, from least to most.
+/// How much of its local database a member reuses in a state transfer, from least to most.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reuse {
     /// State and blocks come from the source.
     Nothing,
-    /// The blocks are kept, and the state comes from the source.
+    /// The local blocks are reused, and the state comes from the source.
     Blocks,
-    /// Blocks, state and history are kept. Only later blocks and their diffs come from the source.
+    /// The local blocks, state and history are reused. Only later blocks and their diffs come from
+    /// the source.
     State,
 }
 
-/// The extent of a download, and the part of this store that it starts from.
+/// The data that a download fetches, and the local data that it reuses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DownloadPlan {
-    /// The part that is kept.
+    /// How much of the local database is reused.
     pub reuse: Reuse,
-    /// Whether this store keeps all blocks, and the source cannot supply the oldest of them.
+    /// Whether this store retains all blocks, and the source cannot supply the oldest of them.
     pub shortens_chain: bool,
     plan: Plan,
-    /// The last block that is kept.
+    /// The last local block that is reused.
     kept: BlockId,
 }
 
 impl Store {
-    /// Plans a download that keeps as much of this store as `source` can continue, up to `limit`.
-    /// If the state cannot be kept, it is fetched at block `base`, or at the source's oldest one
+    /// Plans a download that reuses as much of this store as `source` can continue, up to `limit`.
+    /// If the state cannot be reused, it is fetched at block `base`, or at the source's oldest one
     /// above that.
     pub fn plan_download(
         &self,
@@ -56,22 +57,24 @@ impl Store {
         // Older blocks are fetched after the transfer.
         let first_block = base.0.saturating_sub(BLOCK_HASH_WINDOW).max(genesis.0 + 1);
         let plan = Plan { first_block, ..Plan::new(&summary, base) };
-        let mut whole =
+        let mut full_download =
             DownloadPlan { reuse: Reuse::Nothing, shortens_chain: false, plan, kept: genesis };
         let stored = self.database().chain.blocks.range()?;
         let has_blocks = self.head_number() > genesis.0;
-        // A store that keeps all blocks is deleted only for a copy that reaches as far back.
+        // A store that retains all blocks is deleted only for a copy that reaches as far back.
         if self.blocks_kept() == u64::MAX && has_blocks && stored.start < first_block {
             if source.block_hash(stored.start)?.is_some() {
-                whole.plan.first_block = stored.start;
+                full_download.plan.first_block = stored.start;
             } else {
-                whole.shortens_chain = true;
+                full_download.shortens_chain = true;
             }
         }
         if limit == Reuse::Nothing {
-            return Ok(whole);
+            return Ok(full_download);
         }
-        let Some(common) = self.last_common_block(source, &summary)? else { return Ok(whole) };
+        let Some(common) = self.last_common_block(source, &summary)? else {
+            return Ok(full_download);
+        };
         let is_in_both_histories = common.0 >= self.oldest_state().max(summary.oldest_state);
         // A new member skips the diffs below its history.
         if limit == Reuse::State && is_in_both_histories && (common != genesis || base == genesis) {
@@ -86,25 +89,26 @@ impl Store {
         let kept = common.min(base);
         let is_retained = kept.0.saturating_add(self.blocks_kept()) >= first_block;
         if !is_retained || !stored.contains(&kept.0) || stored.start > first_block {
-            return Ok(whole);
+            return Ok(full_download);
         }
         let plan = Plan { first_block: kept.0 + 1, ..plan };
         Ok(DownloadPlan { reuse: Reuse::Blocks, shortens_chain: false, plan, kept })
     }
 
-    /// Begins a planned download, in the place of an earlier one. An error of `proceed` interrupts
-    /// the local copy.
+    /// Starts a planned download, discarding any earlier one. An error from `check_cancelled`
+    /// aborts the local copy.
     pub fn begin_planned_download(
         &self,
-        DownloadPlan { reuse, plan, kept, .. }: DownloadPlan,
-        proceed: &dyn Fn() -> Result<(), TransferError>,
+        download_plan: DownloadPlan,
+        check_cancelled: &dyn Fn() -> Result<(), TransferError>,
     ) -> Result<Download, TransferError> {
+        let DownloadPlan { reuse, plan, kept, .. } = download_plan;
         if reuse == Reuse::Nothing {
             return Ok(self.begin_download(plan)?);
         }
         self.discard_download()?;
-        if let Err(error) = self.copy_to_next_generation(reuse, kept, proceed) {
-            // A partial copy would take the room that the log needs.
+        if let Err(error) = self.copy_to_next_generation(reuse, kept, check_cancelled) {
+            // A partial copy would take the disk space that the log needs.
             self.discard_download()?;
             return Err(error);
         }
@@ -129,8 +133,8 @@ impl Store {
         let database = self.database();
         let mut hashes = |number| {
             // A damaged block counts as pruned.
-            let own = database.chain.hash(number).ok().flatten();
-            Ok::<_, TransferError>(own.zip(source.block_hash(number)?))
+            let local = database.chain.hash(number).ok().flatten();
+            Ok::<_, TransferError>(local.zip(source.block_hash(number)?))
         };
         let mut low = database.genesis.header.number;
         let mut high = self.persisted_head().min(summary.head);
@@ -139,21 +143,23 @@ impl Store {
         let mut probe = high;
         while low < high {
             match hashes(probe)? {
-                Some((own, theirs)) if own != theirs => high = probe - 1,
+                Some((local, remote)) if local != remote => high = probe - 1,
                 _ => low = probe,
             }
             probe = high - (high - low) / 2;
         }
-        Ok(hashes(low)?.filter(|(own, theirs)| own == theirs).map(|(hash, _)| (low, hash)))
+        Ok(hashes(low)?.filter(|(local, remote)| local == remote).map(|(hash, _)| (low, hash)))
     }
 
-    /// Copies the chain, and for [`Reuse::State`] the shards, as they are on disk at one moment.
+    /// Copies the chain, and for [`Reuse::State`] the shards, from one consistent snapshot of the
+    /// disk.
     fn copy_to_next_generation(
         &self,
         reuse: Reuse,
-        (number, hash): BlockId,
-        proceed: &dyn Fn() -> Result<(), TransferError>,
+        last_reused: BlockId,
+        check_cancelled: &dyn Fn() -> Result<(), TransferError>,
     ) -> Result<(), TransferError> {
+        let (number, hash) = last_reused;
         let database = self.database();
         let next = self.next_generation();
         let writer = database.writer.lock();
@@ -172,10 +178,10 @@ impl Store {
             copies.push((shard.env().read()?, next.shard(index), ALL_SHARD_TABLES));
         }
         drop(writer);
-        let sizes = copies.iter().map(|(read, _, tables)| table_bytes(read, tables));
+        let sizes = copies.iter().map(|(read_tx, _, tables)| table_bytes(read_tx, tables));
         disk::require(&next.root, sizes.sum::<Result<u64, _>>()? + 2 * LEADER_DISK_BYTES_MIN)?;
-        for (read, path, tables) in copies {
-            copy_tables(&read, &path, tables, database.options, proceed)?;
+        for (read_tx, path, tables) in copies {
+            copy_tables(&read_tx, &path, tables, database.options, check_cancelled)?;
         }
         Ok(datadir::sync_dir(&next.root)?)
     }

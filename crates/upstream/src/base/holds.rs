@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::sleep;
 
-/// Pause between two fetches of the values that a transaction waits for.
+/// The delay between two fetches of the values that a transaction waits for.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// The number of fetch attempts after which the builder checks the transaction again, since it may
 /// have left the pool.
@@ -41,19 +41,19 @@ impl Base {
             "deferring this sender's transactions until the state they need has been fetched from the forked chain"
         );
         self.holds().set(sender, Some((needed, reason.to_string())));
-        let base = self.clone();
+        let backend = self.clone();
         self.runtime().spawn(async move {
             for _ in 0..ATTEMPTS {
-                let Err(error) = base.fetch_guessed(&keys).await else { break };
-                base.holds().set(sender, Some((needed, error.to_string())));
+                let Err(error) = backend.fetch_guessed(&keys).await else { break };
+                backend.holds().set(sender, Some((needed, error.to_string())));
                 sleep(RETRY_PAUSE).await;
             }
-            base.holds().set(sender, None);
+            backend.holds().set(sender, None);
         });
     }
 
-    /// Returns the senders that are held, each with the reason. A hold ends as soon as any reader
-    /// has fetched its key.
+    /// Returns the senders whose transactions are deferred, each with the reason. A sender is
+    /// released as soon as any reader has fetched the key that it waits for.
     pub fn held(&self) -> BTreeMap<Address, String> {
         let reasons = self.holds().reasons.lock().clone();
         let waiting = reasons.into_iter().filter(|(_, (key, _))| !self.has(key));

@@ -30,13 +30,13 @@ pub(crate) struct LogProgress {
 pub struct UnloggedValues {
     base: Base,
     progress: watch::Sender<LogProgress>,
-    /// The values of the base that replaces this one at a reset.
+    /// Receives the queue of the backend that replaces this one at a reset.
     successor: Option<oneshot::Receiver<Self>>,
 }
 
 impl Base {
-    /// Creates a persistent base that reads values from the log, and starts with the values of
-    /// another base's [`Self::in_memory`].
+    /// Creates a persistent backend that reads values from the Raft log, and starts with the values
+    /// of another backend's [`Self::in_memory`].
     pub fn lasting(
         origin: Origin,
         upstream: Arc<Upstream>,
@@ -46,14 +46,14 @@ impl Base {
         let mut values = Values::new(origin.number, Some(logged));
         values.extend(known);
         let progress = watch::Sender::new(LogProgress { added: 1, logged: 0, is_closed: false });
-        let base = Self::with_values(origin, upstream, values, None, Some(progress.clone()));
+        let backend = Self::with_values(origin, upstream, values, None, Some(progress.clone()));
         let (sender, successor) = oneshot::channel();
-        *base.successor().lock() = Some(sender);
-        (base.clone(), UnloggedValues { base, progress, successor: Some(successor) })
+        *backend.successor().lock() = Some(sender);
+        (backend.clone(), UnloggedValues { base: backend, progress, successor: Some(successor) })
     }
 
-    /// Creates a persistent base for another origin block on the same upstream. Any thread may call
-    /// it.
+    /// Creates a persistent backend for another origin block on the same upstream. Any thread may
+    /// call it.
     pub fn at_origin(
         &self,
         origin: Origin,
@@ -64,27 +64,29 @@ impl Base {
         Self::lasting(origin, self.upstream(), known, logged)
     }
 
-    /// Returns whether this base is persistent, that is, whether its values are written to the Raft
-    /// log.
+    /// Returns whether this backend is persistent, that is, whether its values are written to the
+    /// Raft log.
     pub fn is_lasting(&self) -> bool {
         self.progress().is_some()
     }
 
-    /// Stops logging this base's values, and switches the logging task to the base that replaces
-    /// it.
+    /// Stops logging this backend's values, and switches the logging task to the backend that
+    /// replaces it.
     pub fn hand_over(&self, successor: UnloggedValues) {
         // Without a receiver the node is stopping.
         let _ = self.successor().lock().take().map(|sender| sender.send(successor));
     }
 
-    /// Returns whether the values of a log entry belong to this base. An entry may have been
-    /// proposed before a reset and be applied after it. Entries of earlier releases name no origin.
+    /// Returns whether the values of a log entry belong to this backend's origin block. An entry
+    /// may have been proposed before a reset and be applied after it. Entries of earlier releases
+    /// name no origin.
     pub fn owns(&self, values: &[BaseValue]) -> bool {
-        let own = origin_tag(self.origin().hash);
-        values.last().is_none_or(|last| last.key != own.key || *last == own)
+        let tag = origin_tag(self.origin().hash);
+        values.last().is_none_or(|last| last.key != tag.key || *last == tag)
     }
 
-    /// Returns the values that are in memory.
+    /// Returns the fetched values that are in memory. On a persistent fork, these are not yet in
+    /// the log.
     pub fn in_memory(&self) -> Vec<BaseValue> {
         self.values().in_memory()
     }
@@ -96,13 +98,13 @@ impl Base {
             return Ok(());
         };
         let added = progress.borrow().added;
-        let ended = async {
+        let logged_or_closed = async {
             progress
                 .wait_for(|now| now.logged >= added || now.is_closed)
                 .await
                 .map(|now| now.logged)
         };
-        match timeout(Duration::from_millis(LEADER_WAIT_MS), ended).await {
+        match timeout(Duration::from_millis(LEADER_WAIT_MS), logged_or_closed).await {
             Ok(Ok(logged)) if logged >= added => Ok(()),
             _ => Err(StateError::Remote(
                 "no leader has taken the values of the forked chain".to_owned(),

@@ -5,26 +5,15 @@
 //! below it changes. The disk's content below a stub is therefore current, however far it lags
 //! elsewhere. Reloaded nodes must hash to the parent's reference.
 
+use super::{Subtrie, Walk};
 use crate::{
-    TrieError, TrieSource,
-    arena::{Kind, Node},
+    TrieError,
+    arena::{Kind, Node, Stub},
     encode::{self, NodeRef},
     leaf::Leaf,
-    load::{FlatLeaf, Loader, MemoryBudget},
-    memory::Tick,
-    record::Weight,
-    source::Span,
-    subtrie::{Subtrie, Walk},
+    tick::Tick,
 };
 use alloy_primitives::B256;
-
-/// An evicted node: all keys that start with the first `depth` nibbles of `key`.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Stub {
-    pub(crate) key: B256,
-    pub(crate) depth: u8,
-    pub(crate) weight: Weight,
-}
 
 /// The context of a change to a subtrie: the current tick, and a way to reload stubs.
 pub(crate) trait Context<L: Leaf>: Sync {
@@ -40,7 +29,7 @@ pub(crate) trait Context<L: Leaf>: Sync {
     ) -> Result<Subtrie<L>, TrieError>;
 }
 
-/// The context of tries that never evict.
+/// The update context of a trie that is entirely in memory and has no stubs.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CompleteTrie;
 
@@ -54,58 +43,12 @@ impl<L: Leaf> Context<L> for CompleteTrie {
     }
 }
 
-/// The context of the account trie, or of a storage trie.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct StateContext<'a> {
-    /// The source of evicted nodes; `None` in a trie without stubs.
-    pub(crate) source: Option<&'a dyn TrieSource>,
-    /// The owner of a storage trie.
-    pub(crate) account: Option<B256>,
-    pub(crate) clock: Tick,
-}
-
-impl StateContext<'_> {
-    /// The context of an account's storage.
-    pub(crate) const fn of_storage(&self, account: B256) -> Self {
-        Self { account: Some(account), ..*self }
-    }
-}
-
-impl<L: FlatLeaf> Context<L> for StateContext<'_> {
-    fn clock(&self) -> Tick {
-        self.clock
-    }
-
-    fn read_back(
-        &self,
-        stub: &Stub,
-        start: usize,
-        expected: NodeRef,
-    ) -> Result<Subtrie<L>, TrieError> {
-        let source = self.source.expect("a trie with stubs has a source");
-        let loader = Loader { source, budget: &MemoryBudget::new(0), sink: None, tick: Tick::ZERO };
-        let span = Span::new(self.account, &stub.key, stub.depth.into());
-        // The table is only a cache: if its record is wrong, retry from the flat state.
-        let attempts: &[bool] = if stub.weight.is_heavy() { &[true, false] } else { &[false] };
-        for has_records in attempts {
-            let piece = loader.load::<L>(&span, *has_records)?;
-            if piece.top.node_ref(start, &mut Vec::new()) == Some(expected) {
-                return Ok(piece.trie);
-            }
-        }
-        Err(match self.account {
-            Some(key) => TrieError::FlatStateDiffers { key, nibbles: encode::KEY_NIBBLES },
-            None => TrieError::FlatStateDiffers { key: span.key, nibbles: span.depth },
-        })
-    }
-}
-
 /// The bounds that determine which nodes may be evicted.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Eviction {
-    /// The flat state has the changes up to this tick.
+    /// The tick up to which changes are in the flat state on disk.
     pub(crate) persisted: Tick,
-    /// The table has the changes up to this tick.
+    /// The tick up to which changes are in the branch table on disk.
     pub(crate) flushed: Tick,
 }
 
@@ -137,8 +80,8 @@ impl<L: Leaf> Subtrie<L> {
             return Ok(());
         }
         let digit = encode::nibble(key, usize::from(branch.depth));
-        let other = (branch.mask & !(1 << digit)).trailing_zeros() as usize;
-        match self.arena.children[branch.place(other)].kind() {
+        let sibling = (branch.mask & !(1 << digit)).trailing_zeros() as usize;
+        match self.arena.children[branch.place(sibling)].kind() {
             Kind::Stub(stub) => self.read_back(walk.path(), stub, context),
             _ => Ok(()),
         }
@@ -164,11 +107,11 @@ impl<L: Leaf> Subtrie<L> {
     }
 
     /// Evicts nodes below the root of a hashed trie, and frees their memory.
-    pub(crate) fn evict(&mut self, eviction: &Eviction) {
+    pub(crate) fn evict(&mut self, bounds: &Eviction) {
         assert!(!self.root_dirty, "a trie is hashed before an eviction");
         let mut old = std::mem::take(self);
         self.root_dirty = false;
-        self.root = old.move_node(old.root, self, Some(eviction));
+        self.root = old.move_node(old.root, self, Some(bounds));
     }
 
     /// Moves a node and everything below it to another trie, except for the descendants that
@@ -177,7 +120,7 @@ impl<L: Leaf> Subtrie<L> {
         &mut self,
         node: Node,
         to: &mut Self,
-        eviction: Option<&Eviction>,
+        bounds: Option<&Eviction>,
     ) -> Node {
         let index = match node.kind() {
             Kind::Empty => return Node::EMPTY,
@@ -192,23 +135,23 @@ impl<L: Leaf> Subtrie<L> {
         let run = branch.run as usize;
         let count = branch.child_count();
         let mut children = [Node::EMPTY; 16];
-        for (place, child) in children.iter_mut().enumerate().take(count) {
-            let old = self.arena.children[run + place];
-            *child = match eviction.and_then(|eviction| self.stub_for(old, eviction)) {
+        for (offset, child) in children.iter_mut().enumerate().take(count) {
+            let old = self.arena.children[run + offset];
+            *child = match bounds.and_then(|bounds| self.stub_for(old, bounds)) {
                 Some(stub) => to.arena.insert_stub(stub),
-                None => self.move_node(old, to, eviction),
+                None => self.move_node(old, to, bounds),
             };
         }
         to.arena.insert_copy(&branch, &children[..count], &self.arena.refs[run..run + count])
     }
 
-    /// The stub for a node, if the node may be evicted. A leaf without storage is no larger than a
-    /// stub, and stays.
-    fn stub_for(&mut self, node: Node, eviction: &Eviction) -> Option<Stub> {
-        let changed = self.last_change(node).filter(|changed| *changed <= eviction.persisted)?;
+    /// Returns the stub that replaces a node, or `None` if the node must stay in memory. A leaf
+    /// without storage is no larger than a stub, and stays.
+    fn stub_for(&mut self, node: Node, bounds: &Eviction) -> Option<Stub> {
+        let changed = self.last_change(node).filter(|changed| *changed <= bounds.persisted)?;
         let key = *self.any_key(node.kind());
         let depth = self.depth_of(node) as u8;
         let weight = self.weight(node);
-        (!weight.is_heavy() || changed <= eviction.flushed).then_some(Stub { key, depth, weight })
+        (!weight.is_heavy() || changed <= bounds.flushed).then_some(Stub { key, depth, weight })
     }
 }

@@ -1,0 +1,20 @@
+//! The fallback for processors without SIMD support.
+
+use crate::{
+    anchor::AccumulatorAnchor,
+    recovery_task::{KeyRecoveryOutcome, KeyRecoveryTask},
+};
+
+/// An uninhabited stand-in for the SIMD implementation.
+#[derive(Debug)]
+pub(crate) enum SimdRecoverer {}
+
+impl SimdRecoverer {
+    pub(crate) fn new(_anchor: AccumulatorAnchor) -> Option<Self> {
+        None
+    }
+
+    pub(crate) fn recover(&self, _tasks: &[KeyRecoveryTask]) -> Option<Vec<KeyRecoveryOutcome>> {
+        match *self {}
+    }
+}

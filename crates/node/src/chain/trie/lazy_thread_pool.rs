@@ -1,0 +1,29 @@
+//! A rayon thread pool for occasional work, whose threads are not started in advance.
+
+use crate::error::NodeError;
+use parking_lot::Mutex;
+use rayon::ThreadPool;
+use std::sync::Arc;
+
+/// A thread pool that starts at its first use.
+#[derive(Debug, Default)]
+pub(super) struct LazyPool(Mutex<Option<Arc<ThreadPool>>>);
+
+impl LazyPool {
+    pub(super) fn get(
+        &self,
+        name: &'static str,
+        threads: usize,
+    ) -> Result<Arc<ThreadPool>, NodeError> {
+        let mut pool = self.0.lock();
+        if let Some(pool) = &*pool {
+            return Ok(pool.clone());
+        }
+        let started = rayon::ThreadPoolBuilder::new()
+            .num_threads(threads)
+            .thread_name(move |index| format!("{name}-{index}"))
+            .build()
+            .map_err(|error| NodeError::Thread(std::io::Error::other(error)))?;
+        Ok(pool.insert(Arc::new(started)).clone())
+    }
+}

@@ -1,0 +1,116 @@
+//! The requests that members send to the leader of a following cluster, and their responses.
+
+use crate::peers::{Kind, LeaderRequest, Malformed, PeerRequest, wire};
+use alloy_primitives::{B256, Bytes};
+use blockraft_upstream::{Call, RemoteError};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use std::time::Duration;
+
+/// The time that the leader may take to forward transactions, over all URLs.
+pub(super) const SEND_TIMEOUT: Duration = Duration::from_secs(25);
+/// The time that a read may wait for the upstream before local data is used.
+pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a member waits for the leader to finish a take-over.
+const TAKE_OVER_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// A member's request to the leader of a cluster that follows another chain.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Request {
+    /// Forwards raw transactions to the upstream. `is_repeat` says that an earlier attempt may have
+    /// reached the upstream.
+    Send { raw: Vec<Bytes>, is_repeat: bool },
+    /// Makes a read-only call to the upstream node that receives the transactions.
+    Ask(Call),
+    /// Stops following and takes the chain over, optionally at a given block.
+    TakeOver(Option<B256>),
+    /// Requests the last block that the leader found invalid.
+    BadBlock,
+}
+
+/// The leader's response to a [`Request`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Reply {
+    /// This member does not lead. The request had no effect.
+    NotLeader,
+    /// The cluster builds its own blocks.
+    NotFollowing,
+    /// The transactions were forwarded, but this member could not confirm that it still leads.
+    Unconfirmed,
+    /// The outcome of each transaction.
+    Sent(Vec<SendOutcome>),
+    /// The result of a call, which is null if the upstream gave none.
+    Answer(Value),
+    /// The result of a take-over, or the reason for its refusal.
+    TakenOver(Result<TakeOverReport, String>),
+    /// The RLP of an invalid block.
+    BadBlock(Option<Bytes>),
+}
+
+/// The upstream's response to one forwarded transaction.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) enum SendOutcome {
+    Accepted(B256),
+    Refused(RemoteError),
+    /// No URL has responded.
+    Unanswered,
+}
+
+/// The result of taking over a followed or imported chain.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct TakeOverReport {
+    /// The number of the old chain's last block.
+    pub number: u64,
+    /// The hash of the old chain's last block.
+    pub hash: B256,
+    /// The number of transactions that were copied from the upstream's pool.
+    pub copied_transactions: usize,
+    /// Checks that could not be made, and transactions that could not be copied.
+    pub warnings: Vec<String>,
+    /// The old chain's settings that do not apply to the cluster's blocks.
+    #[serde(default)]
+    pub not_carried: Vec<String>,
+}
+
+impl PeerRequest for Request {
+    const KIND: Kind = Kind::Follow;
+    type Response = Reply;
+
+    fn timeout(&self) -> Duration {
+        match self {
+            Self::Send { .. } => 2 * SEND_TIMEOUT,
+            Self::Ask(_) | Self::BadBlock => READ_TIMEOUT,
+            Self::TakeOver(_) => TAKE_OVER_TIMEOUT,
+        }
+    }
+
+    fn encode(&self) -> bytes::Bytes {
+        wire::to_json(self)
+    }
+
+    fn decode_response(bytes: bytes::Bytes) -> Result<Reply, Malformed> {
+        wire::from_json(&bytes)
+    }
+}
+
+impl LeaderRequest for Request {
+    const IS_IDEMPOTENT: bool = false;
+
+    fn should_retry(response: &Reply) -> bool {
+        matches!(response, Reply::NotLeader)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn upstream_sync_message_wire_format_is_stable() {
+        let request = Request::Send { raw: vec![Bytes::from_static(&[2])], is_repeat: false };
+        wire::golden(Kind::Follow, "send_request", &request.encode());
+        let response = Reply::Sent(vec![SendOutcome::Unanswered]);
+        wire::golden(Kind::Follow, "send_response", &wire::to_json(&response));
+    }
+}

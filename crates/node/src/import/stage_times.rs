@@ -1,0 +1,18 @@
+//! The busy time of each stage of the import pipeline.
+
+use std::time::Duration;
+
+/// The time that each stage of an import was busy. Stages run at the same time.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ImportStages {
+    /// Time spent reading and decoding blocks, and comparing bodies with headers.
+    pub decode: Duration,
+    /// Time spent recovering senders.
+    pub recover: Duration,
+    /// Time spent executing blocks.
+    pub execute: Duration,
+    /// Time spent computing state roots.
+    pub hash: Duration,
+    /// Time spent writing to disk.
+    pub write: Duration,
+}

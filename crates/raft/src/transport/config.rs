@@ -1,0 +1,42 @@
+//! Configuration of the transport between members.
+
+use super::{resolver::Resolver, secure::Security};
+use blockraft_primitives::limits;
+use std::time::Duration;
+
+/// TLS settings, timeouts and limits of the transport between members.
+#[derive(Clone, Debug)]
+pub struct TransportConfig {
+    /// The TLS configuration.
+    pub security: Security,
+    /// The resolver for host names.
+    pub resolver: Resolver,
+    /// The timeout for connecting and exchanging hellos, on either side. The first lookup of a name
+    /// may take as long again.
+    pub handshake_timeout: Duration,
+    /// The backoff after the first failed connection attempt. It doubles with each further failure.
+    pub backoff_min: Duration,
+    /// The maximum backoff between connection attempts.
+    pub backoff_max: Duration,
+    /// A connection is closed if a request times out after the peer has been silent for this long.
+    pub silence_max: Duration,
+    /// The maximum number of inbound connections.
+    pub connection_count_max: usize,
+    /// The maximum number of concurrent requests on one connection; further ones are not read yet.
+    pub request_count_max: usize,
+}
+
+impl Default for TransportConfig {
+    fn default() -> Self {
+        Self {
+            security: Security::default(),
+            resolver: Resolver::default(),
+            handshake_timeout: Duration::from_secs(3),
+            backoff_min: Duration::from_millis(25),
+            backoff_max: Duration::from_secs(1),
+            silence_max: Duration::from_secs(2),
+            connection_count_max: limits::PEER_CONNECTION_COUNT_MAX,
+            request_count_max: 1024,
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! The error type of requests to other members.
+
+use super::Rejection;
+use blockraft_primitives::{NodeId, node_number};
+use std::time::Duration;
+
+/// The reason why a request got no response.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TransportError {
+    /// No address is known for the peer.
+    #[error("no address is known for node {}", node_number(*.0))]
+    UnknownPeer(NodeId),
+    /// Connecting to the peer failed, now or in a recent attempt. Nothing was sent.
+    #[error("node {} is unreachable: {reason}", node_number(*peer))]
+    Unreachable {
+        /// The Raft id of the peer.
+        peer: NodeId,
+        /// The operating system's error message.
+        reason: String,
+    },
+    /// The handshake was rejected. Nothing was sent.
+    #[error("no connection to node {}: {rejection}", node_number(*peer))]
+    Rejected {
+        /// The Raft id of the peer.
+        peer: NodeId,
+        /// The reason for the rejection.
+        rejection: Rejection,
+    },
+    /// The request timed out; it may have been executed.
+    #[error("node {} did not answer within {after:?}", node_number(*peer))]
+    Timeout {
+        /// The Raft id of the peer.
+        peer: NodeId,
+        /// The elapsed timeout.
+        after: Duration,
+    },
+    /// The connection broke before the response; the request may have been executed.
+    #[error("the connection to node {} broke before it answered", node_number(*peer))]
+    Disconnected {
+        /// The Raft id of the peer.
+        peer: NodeId,
+    },
+    /// The peer's handler refused the request.
+    #[error("node {} refused: {message}", node_number(*peer))]
+    Refused {
+        /// The Raft id of the peer.
+        peer: NodeId,
+        /// The handler's error message.
+        message: String,
+    },
+    /// The payload exceeds the frame limit. Nothing was sent.
+    #[error("request of {got} bytes, at most {max} fit into a frame")]
+    TooLong {
+        /// The payload size, in bytes.
+        got: usize,
+        /// The maximum payload size, in bytes.
+        max: usize,
+    },
+    /// The node is stopping.
+    #[error("the transport has stopped")]
+    Stopped,
+}

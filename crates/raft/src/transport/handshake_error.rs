@@ -1,0 +1,144 @@
+//! Errors of the connection handshake, and their descriptions for operators.
+
+use super::authority::describe_tls;
+use alloy_primitives::B256;
+use blockraft_primitives::{NodeId, node_number};
+use std::{io, time::Duration};
+
+/// The first byte of a TLS connection. A plaintext hello starts with a different byte.
+pub(super) const TLS_HANDSHAKE: u8 = 0x16;
+
+/// The reason why a handshake was rejected.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Rejection {
+    /// The peer's first bytes are not the magic of a hello.
+    #[error("{}", describe_opening(got))]
+    Magic {
+        /// The first bytes that the peer sent.
+        got: [u8; 8],
+    },
+    /// The peer uses another version of the wire protocol.
+    #[error(
+        "the peer speaks wire protocol version {got}, but this node speaks {expected}: upgrade the older one"
+    )]
+    Version {
+        /// The peer's version.
+        got: u16,
+        /// This node's version.
+        expected: u16,
+    },
+    /// The peer belongs to another cluster, or has another genesis.
+    #[error(
+        "the peer is of another cluster (id {got}, here {expected}): members need the same genesis file and the same \
+         --cluster-name, from their first start on; a node that began with another needs an empty data directory (back up its current one first). If the file has \
+         gained transitions, a new member needs the original: genesis.json in another member's data directory"
+    )]
+    Cluster {
+        /// The peer's cluster id.
+        got: B256,
+        /// This node's cluster id.
+        expected: B256,
+    },
+    /// The address belongs to a node other than the one that was dialled, or that node has lost its
+    /// log.
+    #[error("{}", describe_other(*got, *expected))]
+    Node {
+        /// The peer's id.
+        got: NodeId,
+        /// The id of the node that was dialled.
+        expected: NodeId,
+    },
+    /// The peer has the same id as this node.
+    #[error("the peer has this node's own id {}: give each member a unique --node-id", node_number(*.0))]
+    SameNode(NodeId),
+    /// The peer requested a plane that this release does not know.
+    #[error("the peer requested an unknown connection type (plane {got})")]
+    Plane {
+        /// The plane byte that was received.
+        got: u8,
+    },
+    /// The TLS handshake failed.
+    #[error("TLS handshake with the peer failed: {0}")]
+    Tls(String),
+    /// The peer has no certificate, but this member requires one.
+    #[error("the peer has no certificate")]
+    NoCertificate,
+    /// The peer's certificate was issued for another member.
+    #[error("the peer's certificate was not issued for `{name}`")]
+    CertificateOfAnother {
+        /// The name that the certificate should contain.
+        name: String,
+    },
+    /// The peer refused the connection with this verdict code.
+    #[error("{}", describe_refusal(*.0))]
+    Refused(u8),
+    /// The peer's hello did not arrive in time.
+    #[error("the peer did not complete the handshake within {0:?}")]
+    Deadline(Duration),
+}
+
+fn describe_other(got: NodeId, expected: NodeId) -> String {
+    let got = node_number(got);
+    let expected = node_number(expected);
+    if got == expected {
+        return format!(
+            "node {got} has a new Raft log, and no longer has the identity that this node tried to reach"
+        );
+    }
+    format!("node {got} listens at the address of node {expected}")
+}
+
+fn describe_opening(bytes: &[u8; 8]) -> String {
+    const TLS_ALERT: u8 = 0x15;
+    match bytes {
+        [TLS_HANDSHAKE | TLS_ALERT, 3, ..] => {
+            "the peer speaks TLS, and this node has no certificate: give it --raft-tls-ca, --raft-tls-cert and --raft-tls-key"
+                .to_owned()
+        }
+        _ if [&b"HTTP/"[..], b"GET ", b"POST ", b"HEAD "].iter().any(|http| bytes.starts_with(http)) => {
+            "not a blockraft peer: it speaks HTTP, so a Raft address and an RPC address may be mixed up".to_owned()
+        }
+        _ => format!("not a blockraft peer: it opened with \"{}\"", bytes.escape_ascii()),
+    }
+}
+
+fn describe_refusal(code: u8) -> String {
+    match code {
+        8 => "the peer asks for a certificate: start this node with --raft-tls-cert, --raft-tls-key and --raft-tls-ca".to_owned(),
+        9 => "the peer says that this node's certificate is another member's".to_owned(),
+        code => format!("the peer refused the connection with code {code}"),
+    }
+}
+
+impl Rejection {
+    /// Returns the verdict byte that is sent to the peer.
+    pub(super) fn verdict(&self) -> u8 {
+        match self {
+            Self::Magic { .. } => 1,
+            Self::Version { .. } => 2,
+            Self::Cluster { .. } => 3,
+            Self::Node { .. } => 4,
+            Self::SameNode(_) => 5,
+            Self::Plane { .. } => 6,
+            Self::Refused(_) | Self::Deadline(_) | Self::Tls(_) => 7,
+            Self::NoCertificate => 8,
+            Self::CertificateOfAnother { .. } => 9,
+        }
+    }
+}
+
+/// A failed handshake.
+#[derive(Debug)]
+pub(super) enum HandshakeError {
+    Rejected(Rejection),
+    Io(io::Error),
+}
+
+impl From<io::Error> for HandshakeError {
+    /// In TLS 1.3 the dialling side learns that its certificate is refused only when it reads the
+    /// hello.
+    fn from(error: io::Error) -> Self {
+        describe_tls(&error)
+            .map_or(Self::Io(error), |reason| Self::Rejected(Rejection::Tls(reason)))
+    }
+}

@@ -1,0 +1,46 @@
+//! The state that is shared by all work that adds or deletes segment files and index runs.
+
+use super::merge::Merge;
+use crate::datadir;
+use std::path::Path;
+
+/// The state of the background work that seals, indexes and prunes stored blocks.
+#[derive(Debug)]
+pub(super) struct MaintenanceState {
+    pub(super) next_file: u64,
+    pub(super) merge: Option<Merge>,
+    /// Whether unlisted files, other than the current merge's output, have been deleted.
+    pub(super) is_swept: bool,
+    /// Whether the files have been handed over to a retired generation, so that their paths are no
+    /// longer valid.
+    pub(super) is_frozen: bool,
+}
+
+impl MaintenanceState {
+    pub(super) fn new(next_file: u64) -> Self {
+        Self { next_file, merge: None, is_swept: false, is_frozen: false }
+    }
+
+    /// Abandons the merge in progress, because its input runs are about to change.
+    pub(super) fn abandon_merge(&mut self) {
+        if let Some(merge) = self.merge.take() {
+            remove(&merge.path);
+        }
+    }
+
+    pub(super) fn file_id(&mut self) -> u64 {
+        self.next_file += 1;
+        self.next_file - 1
+    }
+}
+
+/// Deletes a file that the catalog does not list. If that fails, the cleanup after the next start
+/// tries again.
+pub(super) fn remove(path: &Path) {
+    if let Err(error) = datadir::remove_file(path) {
+        tracing::warn!(
+            %error,
+            "failed to delete an obsolete block storage file; will retry after the next start"
+        );
+    }
+}

@@ -1,0 +1,58 @@
+//! The update context of the state trie, which reloads stubs from a [`TrieSource`].
+
+use crate::{
+    TrieError, TrieSource,
+    arena::Stub,
+    encode::{self, NodeRef},
+    load::{FlatLeaf, Loader, MemoryBudget},
+    source::Span,
+    subtrie::{Context, Subtrie},
+    tick::Tick,
+};
+use alloy_primitives::B256;
+
+/// The current tick and the disk source for an update of the account trie or of a storage trie.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct StateContext<'a> {
+    /// The source of evicted nodes; `None` in a trie without stubs.
+    pub(crate) source: Option<&'a dyn TrieSource>,
+    /// The owner of a storage trie.
+    pub(crate) account: Option<B256>,
+    pub(crate) clock: Tick,
+}
+
+impl StateContext<'_> {
+    /// Returns the context for updating an account's storage trie.
+    pub(crate) const fn of_storage(&self, account: B256) -> Self {
+        Self { account: Some(account), ..*self }
+    }
+}
+
+impl<L: FlatLeaf> Context<L> for StateContext<'_> {
+    fn clock(&self) -> Tick {
+        self.clock
+    }
+
+    fn read_back(
+        &self,
+        stub: &Stub,
+        start: usize,
+        expected: NodeRef,
+    ) -> Result<Subtrie<L>, TrieError> {
+        let source = self.source.expect("a trie with stubs has a source");
+        let loader = Loader { source, budget: &MemoryBudget::new(0), sink: None, tick: Tick::ZERO };
+        let span = Span::new(self.account, &stub.key, stub.depth.into());
+        // The table is only a cache: if its record is wrong, retry from the flat state.
+        let attempts: &[bool] = if stub.weight.is_heavy() { &[true, false] } else { &[false] };
+        for has_records in attempts {
+            let loaded = loader.load::<L>(&span, *has_records)?;
+            if loaded.top.node_ref(start, &mut Vec::new()) == Some(expected) {
+                return Ok(loaded.trie);
+            }
+        }
+        Err(match self.account {
+            Some(key) => TrieError::FlatStateDiffers { key, nibbles: encode::KEY_NIBBLES },
+            None => TrieError::FlatStateDiffers { key: span.key, nibbles: span.depth },
+        })
+    }
+}

@@ -1,0 +1,12 @@
+//! The logical clock that orders a trie's changes relative to writes to disk.
+
+/// A logical timestamp within one trie. Every branch stores the tick of the last change below it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Tick(pub u32);
+
+impl Tick {
+    /// The tick of nodes that were reloaded from a stub.
+    pub(crate) const ZERO: Self = Self(0);
+    /// The tick of the nodes that a trie is opened with.
+    pub const LOADED: Self = Self(1);
+}
